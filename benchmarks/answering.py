@@ -65,7 +65,7 @@ def block(epoch: int, rows: range) -> Block:
         name: DenseDelta(rng.normal(0, 0.1, spec.shape).astype(np.float32), np.empty(0, np.float32))
         for name, spec in make_model().dense_shapes().items()
     }
-    return Block("model", 0, 0, epoch, epoch == 1, 0, 0, None, {}, {"embedding": delta}, dense, {})
+    return Block("model", 0, 0, epoch, epoch == 1, 0, 0, False, {}, {"embedding": delta}, dense, {})
 
 
 def pss_bytes(pid: int) -> int:

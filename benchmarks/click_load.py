@@ -180,7 +180,6 @@ class Stream:
                 event_ts_us=times,
                 labels=labels,
                 spans=(span,),
-                ingest_us=0,
             )
             records = MicroBatch(
                 span.begin, span.end, ("bench",), (span.begin,), None, places, no_columns, times

@@ -142,7 +142,7 @@ class Trainer:
         self._shard.busy_s = 0.0
 
         stream = self._stream(batches, batch_size, new_share)
-        prepared = prepare_batches(stream, self._examples, SystemClock())
+        prepared = prepare_batches(stream, self._examples)
         ready_batches = self._factory.prepare_batches(prepared, self._learner)
         steps_s = sum(seconds(self._step, ready) for ready in ready_batches)
         self._shard.clear_removed_fids()

@@ -230,7 +230,7 @@ def run_trilith(
     )
     begin = time.perf_counter()
     stream = reader.read(source.partitions(), (), stop=records)
-    prepared = prepare_batches(stream, examples, SystemClock(), lambda _: batch_size)
+    prepared = prepare_batches(stream, examples, lambda _: batch_size)
     by_example = isinstance(learner, ExampleLearner)
     layout = examples.features.layout
     for ready in batches_with_lookups(prepared, layout, lookups=not by_example):

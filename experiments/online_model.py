@@ -82,7 +82,7 @@ class OnlineModel:
         self._lookups = LookupBuilder(layout.tables)
         # All that was learned from, in pieces of one size.
         self._past: list[MicroBatch] = []
-        self._stream = prepare_batches(self._latest(), self._examples, SystemClock())
+        self._stream = prepare_batches(self._latest(), self._examples)
         if plan.train.replay is not None:
             self._stream = with_replays(self._stream, plan.train.replay, self._past_batch)
         self._ready = self._learners.prepare_batches(self._stream, self._learner)
@@ -171,7 +171,7 @@ class OnlineModel:
         pieces[-1] = pieces[-1].split_at(span.end)[0]
         pieces[0] = pieces[0].split_at(span.begin)[1]
         return concat_batches(
-            [prepared.batch for prepared in prepare_batches(pieces, self._examples, SystemClock())]
+            [prepared.batch for prepared in prepare_batches(pieces, self._examples)]
         )
 
 

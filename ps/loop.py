@@ -48,7 +48,6 @@ class LoopStep:
 
     position: Position
     event_ts_us: int = 0
-    ingest_us: int = 0
     examples: int = 0
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
     optimizers: Mapping[str, Optimizer] = field(default_factory=dict)

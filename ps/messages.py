@@ -163,7 +163,6 @@ class Push:
     spans: The batch's offsets in each partition.
     generation: The sending worker's fencing token for those partitions.
     event_ts_us: The batch's largest event time. origin: None if the gradients cannot be stale.
-    ingest_us: The wall time at which the oldest example was read, if known.
     rows: Gradients by embedding table. state: Updates by state table.
     turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
     examples: The number of examples that the batch adds to the job's count.
@@ -172,7 +171,6 @@ class Push:
 
     spans: Spans
     event_ts_us: int
-    ingest_us: int | None = None
     generation: int = 0
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
     dense: Mapping[str, F32] = field(default_factory=dict)
@@ -234,7 +232,6 @@ class ExamplePush:
 
     spans: Spans
     event_ts_us: int
-    ingest_us: int | None
     generation: int
     table: str
     dense: str
@@ -265,7 +262,6 @@ class ExamplePush:
         return Push(
             self.spans,
             self.event_ts_us,
-            self.ingest_us,
             self.generation,
             rows,
             dense,

@@ -129,7 +129,6 @@ class DirectShards:
             part = Push(
                 push.spans,
                 push.event_ts_us,
-                push.ingest_us,
                 push.generation,
                 rows[number],
                 dense.get(number, {}),

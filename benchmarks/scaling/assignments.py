@@ -41,7 +41,7 @@ def scan_log(plan: Plan, manifest: Manifest, age: int) -> Progress:
     """Read the records after a checkpoint. This also loads the reader's modules, which forks inherit."""
     names = _partitions(plan, manifest).names(manifest.positions)
     request = StreamRequest(tuple(names), [manifest.positions], {})
-    _, batches = next(open_stream(plan, SystemClock(), request))
+    _, batches = next(open_stream(plan, request))
     if not (times := [prepared.batch.event_ts_us for prepared in batches if prepared.batch.size]):
         raise TraceError("the log has no further examples; lower --after")
     times_us = np.concatenate(times)

@@ -79,7 +79,7 @@ def make_worker(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
         settings,
         connect=connect,
-        open_stream=open_stream or partial(stream_of_plan, plan, clock, unread=unread),
+        open_stream=open_stream or partial(stream_of_plan, plan, unread=unread),
         make_model=partial(Placement(number, reserved_gpus).make_model, plan.make_model),
         parts=plan.parts(),
         coordination=coordination,

@@ -45,7 +45,7 @@ def read(plan: Plan, shards: Sequence[Shard]) -> Iterator[Ready]:
     """Yield the batches that the shards have not applied. The shards hold the offsets, so a worker can restart."""
     offsets = [shard.positions() for shard in shards]
     request = StreamRequest(plan.source.partitions(), offsets)
-    for _, batches in open_stream(plan, CLOCK, request):
+    for _, batches in open_stream(plan, request):
         yield from batches_with_lookups(batches, plan.examples.features.layout, lookups=True)
 
 

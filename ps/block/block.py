@@ -96,7 +96,7 @@ class Block:
         is set after a failover, restore or rollback, and when several versions are merged into one block.
     event_ts_us: The shard's latest event time.
     sealed_us: The wall time at which the version was completed, or at which training had stopped before that.
-    ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
+    has_new_examples: Whether the shard has applied a batch since the previous version.
     positions: Each stream partition's first unapplied offset. owners: The fencing token of its last worker.
     filters: The changes to the ID occurrence counts that decide when a new ID gets an embedding.
     lacks_layers: Whether `dense` omits changes. Training cannot resume from such a version, so it is never saved.
@@ -110,7 +110,7 @@ class Block:
     base: bool
     event_ts_us: int
     sealed_us: int
-    ingest_us: int | None
+    has_new_examples: bool
     positions: Positions
     tables: Mapping[str, TableDelta]
     dense: Mapping[str, DenseDelta]

@@ -165,7 +165,8 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             block.base,
             block.event_ts_us,
             block.sealed_us,
-            block.ingest_us,
+            # The format stores this flag as an optional time.
+            block.sealed_us if block.has_new_examples else None,
             sorted(block.positions.items()),
             tables,
             dense,
@@ -320,7 +321,7 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         base=header.read_bool(),
         event_ts_us=header.read_time_us(),
         sealed_us=header.read_time_us(),
-        ingest_us=header.read_optional_time_us(),
+        has_new_examples=header.read_optional_time_us() is not None,
         positions=header.read_ints_by_name("positions"),
         tables={
             name: _read_table(entry, body)

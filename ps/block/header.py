@@ -44,10 +44,6 @@ def merge_headers(before: Block | None, block: Block) -> Block:
     if block.previous_cursor != before.cursor:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
 
-    # Merged blocks keep their earliest ingest_us. A base snapshot takes `block`'s.
-    ingest_times_us = (None if before.base else before.ingest_us, block.ingest_us)
-    ingest_us = min((us for us in ingest_times_us if us is not None), default=None)
-
     filters = {**before.filters}
     for name, change in block.filters.items():
         filters[name] = merge_filter_deltas(filters.get(name), change, counting_only=before.base)
@@ -55,7 +51,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         block,
         base=before.base,
         after=None if before.base else before.previous_cursor,
-        ingest_us=ingest_us,
+        has_new_examples=block.has_new_examples or (before.has_new_examples and not before.base),
         tables={},
         dense={**before.dense, **merge_dense_deltas(before.dense, block.dense)},
         filters=filters,

@@ -31,7 +31,7 @@ def make_opening_block(model: str, shard: int, rows: Mapping[str, int]) -> Block
         base=True,
         event_ts_us=0,
         sealed_us=0,
-        ingest_us=None,
+        has_new_examples=False,
         positions={},
         tables={},
         dense={},

@@ -81,10 +81,10 @@ class Kind(IntEnum):
 # The struct format of each kind's numbers, and of those that follow once for each label. ps.exchange.messages names them.
 _FORMATS: dict[int, tuple[str, str]] = {
     Kind.PULL: ("q", ""),
-    Kind.PUSH: ("11q2d", "2q"),
+    Kind.PUSH: ("9q2d", "2q"),
     Kind.REPORT: ("42qd", ""),
     Kind.LOOP_READ: ("3q", ""),
-    Kind.LOOP_STEP: ("6q", "q8d"),
+    Kind.LOOP_STEP: ("5q", "q8d"),
     Kind.PULLED: ("q", "q"),
     Kind.RECEIPT: ("4q", ""),
     Kind.WINDOW: ("5q", ""),

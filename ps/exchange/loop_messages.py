@@ -22,7 +22,7 @@ _ANY_POSITION = Position(-1, -1)
 # The suffix of a table whose section has assigned weights.
 _ASSIGNED = "\tassigned"
 # The numbers of a step that precede its tables' settings.
-_STEP_NUMBERS = 6
+_STEP_NUMBERS = 5
 # An optimizer is sent as the place of its class here, followed by its settings, which are padded to a fixed number.
 _OPTIMIZER_CLASSES: tuple[type[Optimizer], ...] = (*OPTIMIZERS.values(), UncorrectedAdam)
 _SETTINGS = 8
@@ -41,7 +41,7 @@ def decode_read(message: Message) -> LoopRead:
 
 def encode_step(step: LoopStep, token: int) -> Message:
     """Encode a step and its writer's fencing token. The labels are the tables that have optimizer settings."""
-    numbers: list[float] = [*step.position, token, step.event_ts_us, step.ingest_us, step.examples]
+    numbers: list[float] = [*step.position, token, step.event_ts_us, step.examples]
     for optimizer in step.optimizers.values():
         numbers += _encode_optimizer(optimizer)
 
@@ -55,7 +55,7 @@ def decode_step(message: Message) -> tuple[LoopStep, int]:
     numbers = message.numbers[:_STEP_NUMBERS]
     if min(numbers) < 0:
         raise CorruptMessageError("a step has a negative position, fencing token, time or count")
-    history, number, token, event_ts_us, ingest_us, examples = numbers
+    history, number, token, event_ts_us, examples = numbers
 
     by_table = batched(message.numbers[_STEP_NUMBERS:], 1 + _SETTINGS, strict=True)
     optimizers = {
@@ -67,7 +67,7 @@ def decode_step(message: Message) -> tuple[LoopStep, int]:
     assigned_keys = [key for key in state if key.endswith(_ASSIGNED)]
     assigned = {key.removesuffix(_ASSIGNED): state.pop(key) for key in assigned_keys}
     position = Position(history, number)
-    step = LoopStep(position, event_ts_us, ingest_us, examples, rows, optimizers, assigned, state)
+    step = LoopStep(position, event_ts_us, examples, rows, optimizers, assigned, state)
     return step, token
 
 

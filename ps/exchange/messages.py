@@ -176,8 +176,7 @@ def encode_push(push: Push) -> Message:
     origin = push.origin or _NO_ORIGIN
     turn = push.turn or _NO_TURN
     numbers = [origin.versions[0], origin.fields, push.generation, push.examples, push.covered_us]
-    numbers += push.event_ts_us, push.ingest_us is not None, push.ingest_us or 0
-    numbers += push.layers, turn.after, turn.token
+    numbers += push.event_ts_us, push.layers, turn.after, turn.token
     floats = [origin.weight, turn.wait_ms]
     bounds = [offset for span in push.spans for offset in (span.begin, span.end)]
     partitions = tuple(span.partition for span in push.spans)
@@ -186,8 +185,8 @@ def encode_push(push: Push) -> Message:
 
 def decode_push(message: Message) -> Push:
     numbers = message.numbers
-    version, fields, generation, examples, covered_us, event_ts_us, has_ingest = numbers[:7]
-    ingest_us, layers, after, token, weight, wait_ms = numbers[7:13]
+    version, fields, generation, examples, covered_us, event_ts_us = numbers[:6]
+    layers, after, token, weight, wait_ms = numbers[6:11]
     is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
     if generation < 0 or examples < 0 or covered_us < 0 or not is_origin_valid:
         raise CorruptMessageError(
@@ -198,14 +197,13 @@ def decode_push(message: Message) -> Push:
 
     rows, state = decode_updates(message)
     try:
-        spans = tuple(map(Span, message.labels, numbers[13::2], numbers[14::2], strict=True))
+        spans = tuple(map(Span, message.labels, numbers[11::2], numbers[12::2], strict=True))
     except ValueError as error:
         raise CorruptMessageError(f"a push is invalid: {error}") from error
 
     return Push(
         spans,
         event_ts_us,
-        ingest_us if has_ingest else None,
         generation,
         rows,
         message.dense,

@@ -123,7 +123,7 @@ class UncommittedBlocks:
             at = newest.block.cursor
             if to != at:
                 head = replace(newest.head, epoch=to.epoch, generation=to.generation, after=at)
-                self._blocks.append(SealedBlock(replace(head, ingest_us=None), newest.rows))
+                self._blocks.append(SealedBlock(replace(head, has_new_examples=False), newest.rows))
 
     def drop_through(self, after: Cursor) -> bool:
         """Drop the updates up to model version `after`, now saved. Return False if none ends there."""

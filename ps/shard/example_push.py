@@ -209,7 +209,7 @@ class ShardSteps:
         # train_one() has counted each record, because the next one's random seed depends on that count. advance()
         # counts them again. The event times of 0 leave the shard's clock as it is.
         self._progress.records -= count
-        self._progress.advance((span,), generation=0, event_ts_us=0, ingest_us=None)
+        self._progress.advance((span,), generation=0, event_ts_us=0)
         self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
 
 

@@ -34,7 +34,7 @@ def new_header(
         base=base,
         event_ts_us=progress.event_ts_us,
         sealed_us=sealed_us,
-        ingest_us=progress.ingest_us,
+        has_new_examples=progress.has_new_examples,
         positions=dict(progress.positions),
         tables={},
         dense={},

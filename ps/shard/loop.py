@@ -89,7 +89,6 @@ def apply_step(shard: Shard, step: LoopStep, token: int) -> PushReceipt:
         Push(
             (Span(LOOP, number, number + 1),),
             step.event_ts_us,
-            step.ingest_us,
             token,
             rows,
             state={**step.state, **created},

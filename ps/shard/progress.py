@@ -28,7 +28,7 @@ class Progress:
 
     generation: The fencing token of the shard's leader.
     follows: After a promotion, the model version that the first update builds on. Otherwise it is None.
-    ingest_us: When the oldest example of the version in progress was read.
+    has_new_examples: Whether a batch has been applied to the version in progress.
     positions: The first offset of each partition that has not been applied. records: The sum of those offsets.
     owners: The fencing token of the worker that owns each partition.
     """
@@ -37,7 +37,7 @@ class Progress:
     epoch: int = 0
     follows: Cursor | None = None
     event_ts_us: int = 0
-    ingest_us: int | None = None
+    has_new_examples: bool = False
     positions: Positions = field(default_factory=dict)
     records: int = 0
     owners: dict[str, int] = field(default_factory=dict)
@@ -73,9 +73,7 @@ class Progress:
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
 
-    def advance(
-        self, spans: Spans, generation: int, event_ts_us: int, ingest_us: int | None
-    ) -> None:
+    def advance(self, spans: Spans, generation: int, event_ts_us: int) -> None:
         """Advance the stream offsets and the latest event time past a batch that has been applied."""
         for span in spans:
             self.owners[span.partition] = generation
@@ -83,8 +81,7 @@ class Progress:
             self.positions[span.partition] = span.end
             self.records += span.end - before
         self.event_ts_us = max(self.event_ts_us, event_ts_us)
-        if ingest_us is not None and (self.ingest_us is None or ingest_us < self.ingest_us):
-            self.ingest_us = ingest_us
+        self.has_new_examples |= bool(spans)
         self.pushes_applied += 1
 
     def fence(self, owners: Mapping[str, int]) -> None:
@@ -113,7 +110,7 @@ class Progress:
         self.epoch = block.epoch
         self.follows = None
         self.event_ts_us = block.event_ts_us
-        self.ingest_us = None
+        self.has_new_examples = False
         self.positions = dict(block.positions)
         self.records = sum(self.positions.values())
         self.owners = dict(block.owners)

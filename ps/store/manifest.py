@@ -80,7 +80,6 @@ class Manifest:
     model: The model's current fingerprint.
     shards: Each shard's files, with hash buckets divided evenly among the shards.
     aligned: Whether all shards were saved at the same stream offsets. event_ts_us: The latest event time.
-    ingest_us: The wall time at which the oldest example of this model version was read.
     bytes_written: The size of this version's incremental files. rows: Each table's row count over all shards.
     skips: The stream ranges that were rolled back. worker: Opaque worker state (metrics, guard, counts).
     """
@@ -92,7 +91,6 @@ class Manifest:
     positions: Positions
     event_ts_us: int
     created_us: int
-    ingest_us: int | None = None
     bytes_written: int = 0
     rows: Mapping[str, int] = field(default_factory=dict)
     aligned: bool = True
@@ -179,7 +177,7 @@ def manifest_to_fields(manifest: Manifest) -> list[object]:
         sorted(manifest.positions.items()),
         manifest.event_ts_us,
         manifest.created_us,
-        manifest.ingest_us,
+        None,  # an unused field of the format
         manifest.bytes_written,
         sorted(manifest.rows.items()),
         manifest.aligned,
@@ -199,8 +197,7 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         positions=fields.read_ints_by_name("position"),
         event_ts_us=fields.read_time_us(),
         created_us=fields.read_time_us(),
-        ingest_us=fields.read_optional_time_us(),
-        bytes_written=fields.read_int(),
+        bytes_written=_read_bytes_written(fields),
         rows=fields.read_ints_by_name("rows"),
         aligned=fields.read_bool(),
         skips={
@@ -357,6 +354,11 @@ def _read_features(features: FieldReader | None) -> Features | None:
 
 def _read_shape(extents: FieldReader) -> tuple[int, ...]:
     return tuple(extents.read_int() for _ in range(extents.length))
+
+
+def _read_bytes_written(fields: FieldReader) -> int:
+    fields.read_optional_time_us()  # skip the unused field before it
+    return fields.read_int()
 
 
 def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:

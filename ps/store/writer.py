@@ -180,10 +180,6 @@ class StoreWriter:
             positions=positions,
             event_ts_us=max(event_times_us, default=0),
             created_us=self._clock.now_us(),
-            ingest_us=min(
-                (header.ingest_us for header in headers if header.ingest_us is not None),
-                default=None,
-            ),
             bytes_written=written.n_bytes,
             rows=dict(written.rows or {}),
             aligned=all(dict(chain.positions) == positions for chain in chains),

@@ -334,8 +334,7 @@ class Replica:
             self.blocks_applied += 1
             if not block.base:
                 self.synced = self.synced.with_block(block)
-            has_new_examples = block.ingest_us is not None and not block.base
-            if has_new_examples and replaced is not None:
+            if block.has_new_examples and not block.base and replaced is not None:
                 self._window.record(replaced.staleness_s(self._clock.now_us()), block.shard)
 
         for callback in ready_callbacks:

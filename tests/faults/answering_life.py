@@ -58,7 +58,7 @@ def block(epoch: int, rng: np.random.Generator) -> Block:
         base=epoch % _BASE_EVERY == 1,
         event_ts_us=0,
         sealed_us=SystemClock().now_us(),
-        ingest_us=None,
+        has_new_examples=False,
         positions={},
         tables={
             _TABLE: TableDelta(

@@ -112,7 +112,7 @@ class ValidFrames:
     def _loop_step(self, position):
         """Return a step that trains or assigns rows, and may name some."""
         optimizers = {"adagrad": AdaGrad(learning_rate=0.3)}
-        step = LoopStep(position, self._pushes * 1_000_000, 5, examples=10, optimizers=optimizers)
+        step = LoopStep(position, self._pushes * 1_000_000, examples=10, optimizers=optimizers)
         if self._is_chosen(0.5):
             step = replace(step, state={"names": self._state()["names"]})
 
@@ -133,7 +133,6 @@ class ValidFrames:
         return Push(
             (Span(f"p{self._pushes}", 0, 10),),
             event_ts_us=self._pushes * 1_000_000,
-            ingest_us=5,
             rows=rows,
             state=state,
             dense=dense,

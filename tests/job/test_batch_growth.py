@@ -121,7 +121,7 @@ def test_the_batches_of_large_layers_ramp_up_only_while_the_model_is_new():
 
     def sizes(trained):
         request = StreamRequest(plan.source.partitions(), [{"earlier": trained}])
-        [(_, batches)] = open_stream(plan, ManualClock(), request)
+        [(_, batches)] = open_stream(plan, request)
         return [prepared.batch.size for prepared in batches]
 
     assert sizes(0) == [16, 16, 16, 16, 32, 32, 64, 64, 128, 128, 256, 256]
@@ -196,7 +196,7 @@ def test_a_recommenders_default_batches_grow_while_its_stream_is_dense(tmp_path,
 
     def sizes(plan, trained):
         request = StreamRequest(plan.source.partitions(), [{"earlier": trained}])
-        [(_, batches)] = open_stream(plan, ManualClock(), request)
+        [(_, batches)] = open_stream(plan, request)
         return [prepared.batch.size for prepared in batches]
 
     plan = plan_of(**job)

@@ -5,7 +5,6 @@ import json
 import pyarrow as pa
 import pytest
 
-from trilith.base.clock import ManualClock
 from trilith.ingest.sources.csv import id_fields
 from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
@@ -87,9 +86,7 @@ def test_warm_up_compiles_id_parsing_kernels_only_if_a_second_chunk_may_follow(
 
 def test_integer_id_columns_give_the_same_batches_and_quarantine_as_strings(log):
     def read(plan):
-        [(_, batches)] = open_stream(
-            plan, ManualClock(), StreamRequest(plan.source.partitions(), [{}])
-        )
+        [(_, batches)] = open_stream(plan, StreamRequest(plan.source.partitions(), [{}]))
         return [
             (
                 [column.fids.tolist() for column in prepared.batch.columns.values()],
@@ -108,9 +105,7 @@ def test_integer_id_columns_give_the_same_batches_and_quarantine_as_strings(log)
 def test_feature_cross_counts_are_unchanged_if_batches_are_prepared_together(log, monkeypatch):
     def read():
         plan = plan_of(log, pairs="auto")
-        [(_, batches)] = open_stream(
-            plan, ManualClock(), StreamRequest(plan.source.partitions(), [{}])
-        )
+        [(_, batches)] = open_stream(plan, StreamRequest(plan.source.partitions(), [{}]))
         seen = [prepared.seen for prepared in batches]
         arrays = [(s.groups, s.places, s.batch.labels, s.batch.columns["user"].fids) for s in seen]
         return [[array.tolist() for array in own] for own in arrays], seen[0].batch.dense.base

@@ -10,7 +10,6 @@ import pytest
 
 from tests.job.test_batch_growth import LARGE, USER, plan_of, sizes_of
 from tests.worker.pacing import EveryNth
-from trilith.base.clock import ManualClock
 from trilith.job.opening.stream import open_stream
 from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.tools.compare.sent_stream import SentStream
@@ -39,7 +38,7 @@ def passes_of(plan, positions=None, **options):
     request = StreamRequest(plan.source.partitions(), [positions or {}], **options)
     return [
         [tuple(prepared.records.spans) for prepared in batches]
-        for _, batches in open_stream(plan, ManualClock(), request)
+        for _, batches in open_stream(plan, request)
     ]
 
 
@@ -125,8 +124,8 @@ def test_workers_that_take_turns_cut_the_same_batches():
 
 def test_compared_models_keep_a_limited_number_of_grown_batches_in_memory():
     plan = plan_of(model=LARGE)
-    batches = SharedBatches(plan, ManualClock(), lambda _: iter(()), followers=2, at_work=None)
-    sent = SentStream(0, SimpleNamespace(plan=plan), ManualClock(), followers=2)
+    batches = SharedBatches(plan, lambda _: iter(()), followers=2, at_work=None)
+    sent = SentStream(0, SimpleNamespace(plan=plan), followers=2)
 
     assert batches._shared._max_ahead * 1_024 == MOST_AHEAD
     assert sent._shared._max_ahead * sent._batches_at_once * 1_024 == MOST_AHEAD

@@ -16,7 +16,7 @@ import trilith
 from tests.ingest.sources.tf_examples import tfrecords
 from tests.job.passes import iter_passes
 from trilith.api.model_keys import job_from_keys
-from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.partitions.ownership import Partitions
 from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.cluster.coordinator.partitions.sharing import Sharing
@@ -316,7 +316,7 @@ def test_quarantine_names_the_records_of_the_file(tmp_path):
     lines[1 + 10], lines[1 + 700] = "broken", "700,c1,maybe"
     path.write_text("\n".join(lines))
     plan = plan_of(tmp_path)
-    [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest(plan.source.partitions(), [{}]))
+    [(_, stream)] = open_stream(plan, StreamRequest(plan.source.partitions(), [{}]))
     rejected = [record for prepared in stream for record in prepared.records.rejected]
     assert Quarantine(dead := tmp_path / "dead.jsonl").add(rejected) == 2
     assert {json.loads(line)["offset"] for line in dead.read_text().splitlines()} == {10, 700}

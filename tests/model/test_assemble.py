@@ -224,11 +224,11 @@ def test_invalid_rows_are_reported_and_excluded_from_the_batch() -> None:
         }
     )
     times = np.array([1, 2, 3, 4, 5], np.int64)
-    assembled = SPEC.assemble(columns, times, SPANS, ingest_us=5)
+    assembled = SPEC.assemble(columns, times, SPANS)
     assert [(bad.row, bad.value) for bad in assembled.bad_rows] == [(1, "?"), (4, "maybe")]
     assert assembled.bad_rows[0] == BadRow(1, "feature 'n': 'n' is not a number", "?")
     batch = assembled.batch
-    assert (batch.size, batch.spans, batch.ingest_us) == (3, SPANS, 5)
+    assert (batch.size, batch.spans) == (3, SPANS)
     assert batch.labels is not None
     assert batch.labels.tolist() == [0.0, 1.0, 1.0]
     assert batch.event_ts_us.tolist() == [1, 3, 4]

@@ -91,7 +91,6 @@ def learn(table: Table, store: DenseStore, fids: np.ndarray, now_s: int) -> None
     examples = ExamplePush(
         (Span("p", 0, 1),),
         event_ts_us=0,
-        ingest_us=0,
         generation=0,
         table="t",
         fids=fids,

@@ -13,7 +13,6 @@ from tests.e2e.jobs import TORCH
 from tests.more import extra_cases
 from tests.worker.pacing import EveryNth
 from trilith.api.model_keys import job_from_keys
-from trilith.base.clock import ManualClock
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.opening import stream as opening
 from trilith.job.opening.stream import open_stream
@@ -231,9 +230,7 @@ def test_restart_trains_on_each_example_once_and_never_before_its_day(tmp_path, 
 
     def trained(begin, end):
         until = {name: end}
-        [(_, stream)] = open_stream(
-            plan, ManualClock(0), StreamRequest([name], [{name: begin}], until=until)
-        )
+        [(_, stream)] = open_stream(plan, StreamRequest([name], [{name: begin}], until=until))
         return concat_batches([prepared.batch for prepared in stream])
 
     def examples(batch):
@@ -253,7 +250,7 @@ def test_restart_produces_the_same_batches(tmp_path):
     [name] = plan.source.partitions()
 
     def cuts(begin):
-        [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{name: begin}]))
+        [(_, stream)] = open_stream(plan, StreamRequest([name], [{name: begin}]))
         return [(prepared.records.begin, prepared.batch.size) for prepared in stream]
 
     whole = cuts(0)
@@ -270,7 +267,7 @@ def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, mon
     [name] = plan.source.partitions()
     monkeypatch.setattr(opening, "reread_span", read := Mock(wraps=opening.reread_span))
     skips = {name: ((50, 100), (200, 288))}
-    [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{}], skips))
+    [(_, stream)] = open_stream(plan, StreamRequest([name], [{}], skips))
     batch = concat_batches([prepared.batch for prepared in stream])
     assert read.call_count == 1
     assert set(batch.event_ts_us) == {1_700_000_000 * 10**6}
@@ -303,6 +300,6 @@ def test_worker_that_takes_turns_forgets_the_blocks_that_others_end(tmp_path, mo
         repeats.Counting, "apply_to", lambda own, stream: made.append(own) or apply_to(own, stream)
     )
     request = StreamRequest(plan.source.partitions(), [{}], pacing=EveryNth(2, 0))
-    [(_, stream)] = open_stream(plan, ManualClock(0), request)
+    [(_, stream)] = open_stream(plan, request)
     assert sum(prepared.replayed for prepared in stream) > 0
     assert len(made[0]._blocks) == 2

@@ -107,7 +107,6 @@ class Driver:
             examples = ExamplePush(
                 (Span("p", 0, 1),),
                 event_ts_us=0,
-                ingest_us=0,
                 generation=0,
                 table="t",
                 fids=fids_of(fids),

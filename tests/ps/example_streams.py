@@ -54,7 +54,6 @@ class Stream:
         return ExamplePush(
             (Span("p", begin, end),),
             event_ts_us=event_ts_us,
-            ingest_us=0,
             generation=0,
             table="t",
             dense="linear",

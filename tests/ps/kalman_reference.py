@@ -260,7 +260,6 @@ class Log:
         return ExamplePush(
             (Span("p", begin, end),),
             event_ts_us=0,
-            ingest_us=0,
             generation=0,
             table="t",
             dense="linear",

@@ -59,7 +59,6 @@ def make_push(
     return Push(
         (Span(partition, begin, end),),
         event_ts_us=begin * 1_000_000,
-        ingest_us=begin + 5,
         generation=generation,
         rows={"linear": make_rows(rng, 1), "factors": make_rows(rng, 6)},
         dense={

@@ -48,7 +48,7 @@ def train(shard, steps):
     """Push 16 new IDs in each step, and some of the previous steps' IDs again."""
     for step in steps:
         fids = 100 + 16 * step + np.array([*range(16), -1, -17, -18])
-        shard.push(Push((Span("p", step, step + 1),), 0, None, 0, {"t": gradients(fids)}, {}))
+        shard.push(Push((Span("p", step, step + 1),), 0, 0, {"t": gradients(fids)}, {}))
     return shard
 
 

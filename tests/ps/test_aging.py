@@ -86,7 +86,6 @@ def trained(trainer, truth, variance, batches=200, **settings):
         examples = ExamplePush(
             (Span("p", at, at + 1),),
             event_ts_us=0,
-            ingest_us=0,
             generation=0,
             table="t",
             dense="linear",

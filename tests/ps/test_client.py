@@ -189,12 +189,10 @@ def test_results_are_independent_of_the_shard_count(
 def test_empty_push_sends_its_stream_offsets_to_every_shard() -> None:
     handles = make_shards(4)
     client = RoutingClient(handles)
-    receipt = client.push(
-        Push((Span("p", 0, 10),), event_ts_us=5, ingest_us=7, generation=3, rows={}, dense={})
-    )
+    receipt = client.push(Push((Span("p", 0, 10),), event_ts_us=5, generation=3, rows={}, dense={}))
     assert receipt == PushReceipt(applied=True, rows_created=0, rows_rejected=4)
     for handle in handles:
-        assert handle.pushes == [Push((Span("p", 0, 10),), 5, 7, 3)]
+        assert handle.pushes == [Push((Span("p", 0, 10),), 5, 3)]
 
 
 def test_retry_completes_an_interrupted_push() -> None:

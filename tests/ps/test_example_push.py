@@ -99,7 +99,7 @@ def test_nan_prediction_causes_no_update() -> None:
         n = len(inputs)
         return shard.train_examples(
             ExamplePush(
-                (Span("p", begin, begin + n),), 0, 0, 0, "t", "linear",
+                (Span("p", begin, begin + n),), 0, 0, "t", "linear",
                 fids_of([1] * n), np.arange(n + 1), None, inputs, np.full(n, label, np.float32),
             )
         )  # fmt: skip

@@ -153,7 +153,6 @@ def test_rate_of_one_in_a_thousand_is_learned_and_stays_stable() -> None:
         ExamplePush(
             (Span("p", 0, n),),
             event_ts_us=0,
-            ingest_us=0,
             generation=0,
             table="t",
             dense="linear",

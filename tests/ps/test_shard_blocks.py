@@ -33,17 +33,17 @@ def test_sealed_block_has_the_metadata_of_its_epoch() -> None:
     shard = make_trained_shard()
     first = shard.seal(sealed_us=77)
     assert (first.model, first.shard, first.epoch, first.base) == ("m", 0, 1, False)
-    assert (first.sealed_us, first.ingest_us, first.event_ts_us) == (77, 15, 20_000_000)
+    assert (first.sealed_us, first.has_new_examples, first.event_ts_us) == (77, True, 20_000_000)
     assert first.positions == {"p": 30}
     assert list(first.dense) == ["w", "b"]
     second = shard.seal(sealed_us=78)
-    assert (second.epoch, second.ingest_us, second.dense) == (2, None, {})
+    assert (second.epoch, second.has_new_examples, second.dense) == (2, False, {})
     assert all(change.fids.size == 0 for change in second.tables.values())
     shard.push(make_push(1, 30, 40))
     base = shard.export(sealed_us=79)
     assert (base.epoch, base.base, base.positions) == (2, True, {"p": 40})
     third = shard.seal(sealed_us=80)
-    assert (third.epoch, third.positions, third.ingest_us) == (3, {"p": 40}, 35)
+    assert (third.epoch, third.positions, third.has_new_examples) == (3, {"p": 40}, True)
 
 
 def test_expiry_propagates_to_readers() -> None:

@@ -28,7 +28,6 @@ def make_examples(number: int, first_id: int, time_s: int) -> ExamplePush:
     return ExamplePush(
         (Span("p", number, number + 1),),
         event_ts_us=time_s * 1_000_000,
-        ingest_us=0,
         generation=0,
         table="t",
         dense="linear",

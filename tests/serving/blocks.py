@@ -90,7 +90,7 @@ def block(
     dense: Mapping[str, float] | None = None,
     tables: Mapping[str, TableDelta] | None = None,
     sealed_us: int = 0,
-    ingest_us: int | None = None,
+    has_new_examples: bool = False,
 ) -> Block:
     """A block of one table, with rows of equal floats."""
     return Block(
@@ -101,7 +101,7 @@ def block(
         base=base,
         event_ts_us=epoch * 1_000_000,
         sealed_us=sealed_us,
-        ingest_us=ingest_us,
+        has_new_examples=has_new_examples,
         positions={"clicks": epoch},
         tables={TABLE: delta(rows, removed)} if tables is None else tables,
         dense={

@@ -96,7 +96,7 @@ class PartedModel:
                 base=base,
                 event_ts_us=NOW_US + epoch,
                 sealed_us=NOW_US + epoch * 1_000,
-                ingest_us=None,
+                has_new_examples=False,
                 positions={},
                 tables={TABLE: rows_in_buckets(rows, *buckets)},
                 dense=dense if shard == 0 else {},

@@ -88,7 +88,7 @@ def block(epoch: int, *, base: bool = False, scale: float = 1.0) -> Block:
         base=base,
         event_ts_us=NOW_US,
         sealed_us=NOW_US,
-        ingest_us=NOW_US - 500_000,
+        has_new_examples=True,
         positions={},
         tables={
             TABLE: TableDelta(

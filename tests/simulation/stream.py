@@ -126,8 +126,7 @@ class Stream(Source):
 
     def open(self, plan: Plan, request: StreamRequest) -> Passes:
         """Open the stream with the product's reader, slowed to this stream's pace."""
-        clock = self._scheduler
-        for number, batches in open_stream(plan, clock, request):
+        for number, batches in open_stream(plan, request):
             yield number, self._paced(batches, request.is_over)
 
     def _paced(

@@ -155,7 +155,7 @@ def make_open_stream(
             names = [partition_name_in_pass(partition, number) for partition in request.partitions]
             stream = reader.read(names, request.states, only_uneven=request.only_uneven)
             left = drop_skipped_records(stream, skipped_ranges_in_pass(request.skips, number))
-            yield number, prepare_batches(left, examples, SystemClock(), unique=unique)
+            yield number, prepare_batches(left, examples, unique=unique)
 
     return open_stream
 

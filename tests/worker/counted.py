@@ -14,7 +14,6 @@ from tests.e2e.jobs import job_text
 from tests.worker.learning import LonelyWorker
 from tests.worker.replay import Example, Replay
 from tests.worker.streams import ListSource, order_of
-from trilith.base.clock import ManualClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.events import EventChunk
 from trilith.job import parse_job
@@ -211,7 +210,7 @@ def learn(
     watch = watched(statistics)
 
     def open_changed(*args: Any) -> Passes:
-        for number, batches in open_stream(plan, ManualClock(77), *args):
+        for number, batches in open_stream(plan, *args):
             yield number, map(change, batches)
 
     worker = LonelyWorker(

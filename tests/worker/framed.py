@@ -18,7 +18,7 @@ class Worker:
         clock = SystemClock()
         in_job = plan.source.partitions()
         assignment = Assignment(1, tuple(partitions or in_job), {}, partitions_in_job=len(in_job))
-        opening = partial(open_stream, plan, clock)
+        opening = partial(open_stream, plan)
         self.loop = BatchLoop(
             plan.make_model(), plan.parts(), opening, plan.train, StageTimer(clock)
         )

@@ -95,7 +95,7 @@ def reject_all(batch: MicroBatch) -> MicroBatch:
 
 
 def prepared(*stream: MicroBatch) -> list[PreparedBatch]:
-    return list(prepare_batches(stream, EXAMPLES, ManualClock(77)))
+    return list(prepare_batches(stream, EXAMPLES))
 
 
 def with_overflowing_inputs(batch: PreparedBatch) -> PreparedBatch:

@@ -14,7 +14,6 @@ from tests.cluster.status_page.synthetic import job_at
 from tests.conditions import until
 from tests.worker.test_served import plan_of
 from trilith.api.loop import Loop
-from trilith.base.clock import SystemClock
 from trilith.cli.admin.status_screen import status_panel
 from trilith.cli.progress_line import progress_line
 from trilith.cli.reporter import progress_panel
@@ -103,9 +102,7 @@ def state_after(plan, partition, records, begin, end, before=None):
     own = records.slice(begin, end - begin)
     times = own["event_ts_us"].to_numpy()
     raw = MicroBatch(0, len(own), (partition,), (begin,), None, np.arange(len(own)), own, times)
-    for batch in prepare_batches(
-        [raw], plan.examples, SystemClock(), lambda _: 250, keeps_raw=True
-    ):
+    for batch in prepare_batches([raw], plan.examples, lambda _: 250, keeps_raw=True):
         ledger.record_outcome(batch, BatchResult(np.full(batch.batch.size, 0.5, np.float32)))
     return WorkerState.decode(ledger.state().encode())
 

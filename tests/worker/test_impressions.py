@@ -75,7 +75,7 @@ def test_a_model_warns_that_it_cannot_train_on_the_later_labels_of_a_feed() -> N
     text = job_text(label=None, labels=labels, features=features, model={"kind": "deepfm"})
     columns = {"item": [1, 1], "click": [1, 1], "buy": [None, 1], "tally": ["not", "labeled"]}
     raw = replace(make_micro_batch(0, [[], []]), columns=pa.RecordBatch.from_pydict(columns))
-    [prepared] = prepare_batches([raw], build_spec(parse_job(text)).examples, ManualClock())
+    [prepared] = prepare_batches([raw], build_spec(parse_job(text)).examples)
     assert prepared.batch.size == 1
     assert any("only the click is trained" in note for note in prepared.notes)
 
@@ -116,7 +116,7 @@ def test_batch_has_as_many_whole_multi_item_records_as_fit(
 
 @given(st.lists(st.lists(st.none() | st.floats(0, 9), max_size=4), min_size=1, max_size=12))
 def test_record_is_trained_on_atomically(records: list[Prices]) -> None:
-    [batch] = prepare_batches([make_micro_batch(100, records)], EXAMPLES, ManualClock(5))
+    [batch] = prepare_batches([make_micro_batch(100, records)], EXAMPLES)
     good = [i for i, prices in enumerate(records) if prices and None not in prices]
     expected = [100 + i for i in good for _ in records[i]]
     assert batch.records.places.tolist() == batch.batch.event_ts_us.tolist() == expected
@@ -143,7 +143,7 @@ def train_on_stream(
     lookups = LookupBuilder(examples.features.layout.tables)
     learner = BatchLearner(model, RoutingClient([shard]), 0, StageTimer(ManualClock()))
     predicted = []
-    for batch in prepare_batches(stream, examples, ManualClock()):
+    for batch in prepare_batches(stream, examples):
         learner.enqueue(Ready(batch, lookups.build(batch.batch)))
         learner.train_next()
         [outcome] = learner.collect()
@@ -181,7 +181,7 @@ def test_multi_item_records_train_the_same_model_as_a_flat_log() -> None:
 
 
 def test_quarantined_record_shows_the_offending_item() -> None:
-    [batch] = prepare_batches([make_micro_batch(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
+    [batch] = prepare_batches([make_micro_batch(0, [[1.0, None, 2.0]])], EXAMPLES)
     [rejected] = batch.records.rejected
     assert '"item": 1, "price": null' in rejected.record
     assert batch.batch.size == 0

@@ -95,7 +95,7 @@ class Job:
     def train(self, shards, files, batches=None, **sharing):
         """Train with a new worker, to the end of the files or for about this many batches."""
         plan, clock = self.plan, ManualClock()
-        opening = partial(open_stream, plan, clock)
+        opening = partial(open_stream, plan)
         loop = BatchLoop(plan.make_model(), plan.parts(), opening, plan.train, StageTimer(clock))
         stream = AssignedStream(Assignment(1, files, {}, **sharing), plan.train, Quarantine())
         client = stream.claim_partitions(shards, [])

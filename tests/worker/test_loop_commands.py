@@ -54,7 +54,7 @@ def rng() -> np.random.Generator:
 def worker_of(plan: Plan, command: Command) -> WorkerLoop:
     """The job's only worker."""
     return worker(
-        0, command, plan.examples, partial(open_stream, plan, SystemClock()),
+        0, command, plan.examples, partial(open_stream, plan),
         passes=plan.train.passes, make_model=plan.make_model, metrics=plan.train.metrics,
     )  # fmt: skip
 

@@ -74,7 +74,7 @@ def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
         FEATURES, LabelSpec("label", loss=LOSSES[loss]), EventTimeSpec("ts", "us")
     )
     sums = np.zeros((2, 3))
-    for batch in prepare_batches([whole], examples, ManualClock(0), lambda _: BATCH):
+    for batch in prepare_batches([whole], examples, lambda _: BATCH):
         found = learn(learner, batch, layout).probabilities
         assert found is not None
         if batch.records.begin > whole.end // 2:

@@ -18,7 +18,7 @@ from tests.worker.learning import (
     records,
     with_overflowing_inputs,
 )
-from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.job import load_job
@@ -99,7 +99,7 @@ def test_only_the_first_pass_of_an_earlier_release_counts():
 
 def test_negatives_that_sampling_drops_are_sampled_out():
     examples = replace(EXAMPLES, sampling=NegativeSampling(0.25))
-    [batch] = prepare_batches([records(0, 100)], examples, ManualClock())
+    [batch] = prepare_batches([records(0, 100)], examples)
     assert outcomes_of(batch) == {
         "trained": batch.batch.size,
         "sampled out": 100 - batch.batch.size,

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from tests.worker.command import make_open_stream
 from tests.worker.learning import EXAMPLES, FEATURES, TABLE, LonelyWorker, records
 from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, Ids, identity
-from trilith.base.clock import ManualClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.model.models.registry import build_model
 from trilith.ps.dense.spec import DenseSpec
@@ -198,9 +197,7 @@ def test_fully_skipped_batch_only_advances_the_position(kind: str) -> None:
     )
     stream = [records(0, 20), records(20, 40), records(40, 60)]
     learned = []
-    for batch in prepare_batches(
-        drop_skipped_records(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()
-    ):
+    for batch in prepare_batches(drop_skipped_records(stream, {"p": ((20, 40),)}), EXAMPLES):
         before = shard.export(0)
         learned.append(worker.learn(batch))
         end = 20 * len(learned)

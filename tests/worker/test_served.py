@@ -10,7 +10,6 @@ import pytest
 
 from tests.conditions import until
 from trilith.api.loop import Loop
-from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.stream_state import summarize_metrics
 from trilith.job import load_job
 from trilith.job.opening.served import served_scores_reader
@@ -54,7 +53,7 @@ def metrics_of(plan, records, frozen=None):
     """Account for four examples, for which the model predicts 0.5 at training time."""
     ledger = Ledger(new_metrics(plan.train.metrics), Quarantine(None), frozen=frozen)
     raw = MicroBatch(0, 4, ("p",), (0,), None, np.arange(4), records, np.full(4, 10**15))
-    [prepared] = prepare_batches([raw], plan.examples, SystemClock())
+    [prepared] = prepare_batches([raw], plan.examples)
     ledger.record_outcome(
         prepared, BatchResult(np.full(prepared.batch.labels.shape, 0.5, np.float32))
     )

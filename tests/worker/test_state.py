@@ -24,7 +24,6 @@ from tests.worker.learning import (
     with_overflowing_inputs,
 )
 from tests.worker.streams import ListSource
-from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.stream_state import describe_metric_resets
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
@@ -92,7 +91,7 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
     stream = drop_skipped_records(reader.read(["p"], [{"p": begin}], place=begin), SKIPS)
     ahead = [
         with_overflowing_inputs(batch) if (batch.records.places % 29 == 0).any() else batch
-        for batch in prepare_batches(stream, EXAMPLES, ManualClock())
+        for batch in prepare_batches(stream, EXAMPLES)
     ]
     worker.learn(*ahead[:batches])
 

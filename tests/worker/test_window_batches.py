@@ -63,7 +63,7 @@ def test_each_window_of_a_job_with_pair_counts_is_one_batch(tmp_path):
     membership = Membership(partitions, 2, 0, None, drift_ticks=None, timeout_s=60)
     pacing = Windows(shard, 1, membership, clock, is_over=lambda: False)
 
-    _, batches = next(open_stream(plan, clock, StreamRequest(partitions, [{}], {}, pacing=pacing)))
+    _, batches = next(open_stream(plan, StreamRequest(partitions, [{}], {}, pacing=pacing)))
     examples = 0
     for number, prepared in enumerate(batches, start=1):
         assert shard.windows == number

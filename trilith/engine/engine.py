@@ -380,12 +380,12 @@ class Engine:
         """
         reading = self._reading
         assert reading is not None  # noqa: S101  # only train() runs the loop
-        for number, batches in open_stream(reading.plan, self.clock, *arguments):
+        for number, batches in open_stream(reading.plan, *arguments):
             if reading.checks_first and number == 0:
                 reading.checks_first = False  # check only once: early stopping calls _open() again
                 kept = self._validate_batches(batches, reading.between_batches)
                 # Validation has consumed the batches. If they were too many to keep, read pass 0 again.
-                reopened_passes = open_stream(reading.plan, self.clock, *arguments)  # this is lazy
+                reopened_passes = open_stream(reading.plan, *arguments)  # this is lazy
                 batches = next(reopened_passes)[1] if kept is None else iter(kept)
             yield number, batches
 

@@ -278,7 +278,6 @@ def write_warm_start(
                 model=specs[0].model,
                 description=describe_model(specs),
                 shards=new_chains,
-                ingest_us=None,
                 bytes_written=n_bytes,
                 worker=start.worker,
             )

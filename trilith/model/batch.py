@@ -81,7 +81,6 @@ class Batch:
     dense: The numeric inputs, float32[size, dense_width].
     labels, weights: float32[size]. Weights default to 1.
     spans: The ranges of stream offsets that the batch covers, including rejected records.
-    ingest_us: The time at which the batch was read.
     sampling: The downsampling of negatives that the examples have passed, if any.
     names: The original ID strings, for features that store them.
     exact: The k numeric item attributes that requests can filter by, [size, k], in the lossless encoding of
@@ -103,7 +102,6 @@ class Batch:
     event_ts_us: I64
     labels: F32 | None = None
     spans: Spans = ()
-    ingest_us: int | None = None
     names: IdTexts | None = None
     weights: F32 | None = None
     sampling: NegativeSampling | None = None
@@ -191,7 +189,6 @@ class Batch:
             event_ts_us=event_ts_us,
             labels=None if self.labels is None else self.labels[rows],
             spans=spans,
-            ingest_us=self.ingest_us,
             names=names,
             weights=None if self.weights is None else self.weights[rows],
             sampling=self.sampling,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import secrets
 import weakref
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
@@ -224,7 +223,7 @@ class TableSession(CloseOnExit):
         self._check_usable()
         writer = self._writer or self._start_writing(continues=False)
         self._steps.check_time_gap(step, writer.event_ts_us)
-        writer.write(replace(step, ingest_us=self._clock.now_us()))
+        writer.write(step)
         self.position = writer.position
 
     def _start_writing(self, *, continues: bool) -> Writer:

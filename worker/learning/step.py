@@ -113,7 +113,6 @@ class TrainingStep:
 
     spans: Spans
     event_ts_us: int
-    ingest_us: int | None
     probabilities: F32
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
     dense: Mapping[str, F32] = field(default_factory=dict)
@@ -146,7 +145,6 @@ class TrainingStep:
         return Push(
             self.spans,
             event_ts_us,
-            self.ingest_us,
             generation,
             self.rows,
             self.dense,
@@ -237,7 +235,6 @@ def empty_step(batch: Batch) -> TrainingStep:
     return TrainingStep(
         spans=require_offset_ranges(batch),
         event_ts_us=int(batch.event_ts_us.max(initial=0)),
-        ingest_us=batch.ingest_us,
         probabilities=np.empty(shape, np.float32),
     )
 

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U8
-    from trilith.base.clock import Clock
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.model.assembly.explode import ExplodeSpec
@@ -212,14 +211,13 @@ class PreparedBatch:
 def prepare_batches(
     stream: Iterable[MicroBatch],
     examples: ExampleSpec,
-    clock: Clock,
     size_at: Callable[[int], int] | None = None,
     unique: UniqueEvents | None = None,
     delay: LabelDelay | None = None,
     *,
     keeps_raw: bool = False,
 ) -> Iterator[PreparedBatch]:
-    """Convert each micro-batch to a training batch, stamped with the wall time at which it was read.
+    """Convert each micro-batch to a training batch.
 
     Raises model.errors.FeatureError if the records lack a column that the features need.
     size_at: Returns the batch size at a position. Larger micro-batches are prepared at once and then split, which
@@ -229,7 +227,7 @@ def prepare_batches(
     delay: Set if the stream comes from worker.stream.delayed.
     keeps_raw: Whether to set PreparedBatch.raw.
     """
-    preparer = _Preparer(examples, clock, unique, delay)
+    preparer = _Preparer(examples, unique, delay)
     for raw, prepared in preparer.prepare_stream(stream, size_at):
         if keeps_raw:
             records = prepared.records
@@ -289,12 +287,10 @@ class _Preparer:
     def __init__(
         self,
         examples: ExampleSpec,
-        clock: Clock,
         unique: UniqueEvents | None,
         delay: LabelDelay | None,
     ) -> None:
         self._examples = examples
-        self._clock = clock
         self._unique = unique
         self._delay = delay
         self._update_rule = examples.catalog_update_rule
@@ -441,9 +437,7 @@ class _Preparer:
             # A late label's event time is its arrival, but its features must describe the time at which it was shown.
             shown_us = delay_column(records.columns, SHOWN_AT)
             event_ts_us = np.where(is_kind(kinds, Kind.LATE_LABEL), shown_us, event_ts_us)
-        assembled = examples.assemble(
-            records.columns, event_ts_us, records.spans, self._clock.now_us(), kinds
-        )
+        assembled = examples.assemble(records.columns, event_ts_us, records.spans, kinds)
 
         good = records
         batch = assembled.batch

@@ -95,7 +95,7 @@ def _base_snapshot(rows: int) -> Block:
         base=True,
         event_ts_us=0,
         sealed_us=0,
-        ingest_us=None,
+        has_new_examples=False,
         positions={},
         tables={_FEATURE.table: delta},
         dense={},

@@ -84,7 +84,7 @@ class ShardTable:
         counts = np.ones(examples, np.uint32)
         rows = RowGradients(self._pulled_fids, gradients, counts, row_kinds=self._row_kinds)
         now_us = self._clock.now_us()
-        return Push((span,), now_us, now_us, _GENERATION, {_TABLE: rows}, examples=examples)
+        return Push((span,), now_us, _GENERATION, {_TABLE: rows}, examples=examples)
 
 
 @contextmanager

@@ -315,7 +315,7 @@ class TransferFilter(ResetFilter):
             model=self._model,
             tables={n: self.convert(n, rows) for n, rows in block.tables.items() if n not in self},
             event_ts_us=kept.event_ts_us if self._resumes else 0,
-            ingest_us=None,
+            has_new_examples=False,
             filters=kept.filters if self._resumes else {},
             counters=counters,
             owners={},

@@ -32,8 +32,8 @@ def combine_shard_headers(
     """Build the snapshot header of a new shard from the headers of the old shards, for resharding.
 
     The event clock, the time of sealing, each partition's owner generation and the push count are the maximum over all
-    shards. The ingestion time is the minimum. Shard 0 gets the sums of the table counters and of the repeated pushes, and
-    the other shards get none, so that the job's totals stay the same.
+    shards. Shard 0 gets the sums of the table counters and of the repeated pushes, and the other shards get none, so
+    that the job's totals stay the same.
     Raises SpecError if a table's admission filters have different configurations.
 
     headers, positions: The snapshot headers of all old shards, and their common stream offsets.
@@ -53,7 +53,6 @@ def combine_shard_headers(
         of_shards = [header.filters[table] for header in filters_of if table in header.filters]
         filters[table] = _merge_shard_filters(of_shards)
 
-    ingest_times_us = [header.ingest_us for header in headers if header.ingest_us is not None]
     return replace(
         newest,
         shard=shard,
@@ -61,7 +60,7 @@ def combine_shard_headers(
         generation=at.generation,
         after=None,
         sealed_us=max(header.sealed_us for header in headers),
-        ingest_us=min(ingest_times_us, default=None),
+        has_new_examples=any(header.has_new_examples for header in headers),
         positions=dict(positions),
         tables={},
         dense=dense,

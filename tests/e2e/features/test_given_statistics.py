@@ -11,7 +11,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.e2e.jobs import write_job
-from trilith.base.clock import ManualClock
 from trilith.job import load_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
@@ -40,9 +39,7 @@ def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[
         **changes,
     }
     plan = resolve_plan(load_job(write_job(folder, **sections)))
-    [(_, batches)] = open_stream(
-        plan, ManualClock(0), StreamRequest(plan.source.partitions(), [{}])
-    )
+    [(_, batches)] = open_stream(plan, StreamRequest(plan.source.partitions(), [{}]))
     statistics = plan.examples.features.statistics
     assert statistics is not None
     found = np.concatenate(

@@ -22,8 +22,7 @@ from tests.e2e.modeling.test_recipe import LOOP
 from tests.e2e.processes import ROOT
 from tests.e2e.shop import BEFORE, ITEM, USER, records, shop_job
 from tests.ingest.log.logs import writer
-from tests.serving.blocks import block
-from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
@@ -33,7 +32,6 @@ from trilith.ingest.stream.source import Source
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_job_config, resolve_plan
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import (
@@ -42,9 +40,7 @@ from trilith.ps.stream import (
     parse_stage_partition,
     stage_partition_name,
 )
-from trilith.serving.replica.freshness import ShardVersion
 from trilith.worker.metrics.progress import HistoryProgress
-from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -370,24 +366,6 @@ def test_cluster_job_requires_an_explicit_backfill_cutoff() -> None:
     )
     with pytest.raises(JobFileError, match=r"stages\.until: is missing; the history may grow"):
         resolve_job_config(parse_job(text), spread=ProcessCounts(), store="kept")
-
-
-def test_staleness_follows_the_wall_clock_during_the_backfill(tmp_path: Path) -> None:
-    plan, now_us = resolve_plan(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
-    assert isinstance(plan.source, StagedSource)
-    read_us = {}
-    for stage in STAGES:
-        names = plan.source.stage_source(stage).partitions()
-        [(_, batches)] = open_stream(plan, ManualClock(now_us), StreamRequest(names, [{}]))
-        read_us[stage] = [prepared.batch.ingest_us for prepared in batches if prepared.batch.size]
-    assert set(read_us["history"]) == set(read_us["live"]) == {now_us}
-    name = stage_partition_name("history", now_us, "clicks/0")
-    sealed = replace(block(7, sealed_us=now_us), positions={name: 3})
-    assert ShardVersion.from_block(sealed).sealed_us == now_us
-    gone_over = replace(
-        sealed, positions={name: 3, stage_partition_name("live", now_us, "clicks/0"): 1}
-    )
-    assert ShardVersion.from_block(gone_over).sealed_us == now_us
 
 
 def test_partition_names_encode_the_stage_and_the_backfill_cutoff() -> None:

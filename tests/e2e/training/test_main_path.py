@@ -33,7 +33,7 @@ def plan():
 def trained(plan):
     """Return shards that a worker's own loop has trained."""
     shards, clock = [*map(Shard, plan.shards)], example.CLOCK
-    opening = partial(open_stream, plan, clock)
+    opening = partial(open_stream, plan)
     loop = BatchLoop(plan.make_model(), plan.parts(), opening, plan.train, StageTimer(clock))
     stream = AssignedStream(Assignment(0, plan.source.partitions(), {}), plan.train, Quarantine())
     assert loop.train(stream, stream.claim_partitions(shards, []), lambda: None)

@@ -155,9 +155,7 @@ def test_batches_with_statistics_grow_with_several_workers():
         [],
     )
     plan = replace(plan, train=replace(plan.train, growth=BatchSizeGrowth(8, 2)))
-    for _, batches in open_stream(
-        plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], pacing=OpenWindows())
-    ):
+    for _, batches in open_stream(plan, StreamRequest(["synthetic-0"], [{}], pacing=OpenWindows())):
         sizes += [prepared.batch.size for prepared in batches]
     assert sizes[:14] == [32] * 4 + [64] * 2 + [128] * 8
 

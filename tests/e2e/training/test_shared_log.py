@@ -167,7 +167,7 @@ def test_worker_that_takes_turns_lists_every_item_on_a_shard_that_missed_a_push(
     plan, clock = resolve_plan(load_job(write_job(tmp_path, **job))), ManualClock()
     shards, model = [*map(Shard, plan.shards)], plan.make_model()
     exposure = model.retrieval.exposure
-    opening = partial(open_stream, plan, clock)
+    opening = partial(open_stream, plan)
     loop = BatchLoop(model, plan.parts(), opening, plan.train, StageTimer(clock))
 
     def train(members, only_uneven):

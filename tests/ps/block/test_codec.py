@@ -34,7 +34,7 @@ def make_block(seed: int = 1, rows: int = 5, width: int = 3, state_width: int = 
         base=False,
         event_ts_us=1_700_000_000_000_000,
         sealed_us=1_700_000_000_500_000,
-        ingest_us=None if seed % 2 else 1_700_000_000_400_000,
+        has_new_examples=seed % 2 == 0,
         positions={"p1": 10, "p0": 2**50},
         tables={
             name: TableDelta(

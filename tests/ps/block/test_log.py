@@ -23,7 +23,7 @@ def make_block(epoch: int, generation: int = 0, rows: int = 10, base: bool = Fal
         base=base,
         event_ts_us=epoch,
         sealed_us=epoch,
-        ingest_us=None,
+        has_new_examples=False,
         positions={"p": epoch},
         tables={
             "t": TableDelta(

@@ -123,7 +123,8 @@ def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
     last = blocks[-1]
     for name in ("positions", "owners", "counters", "event_ts_us", "sealed_us", "pushes_applied"):
         assert getattr(merged, name) == getattr(last, name)
-    assert merged.ingest_us == 999_999
+    assert merged.has_new_examples
+    assert not last.has_new_examples
     assert_same(merged.dense, {"d0": blocks[1].dense["d0"], "d1": last.dense["d1"]})
     lines: dict[int, bytes] = {}
     for block in blocks:

@@ -69,7 +69,6 @@ def pushes(draw: st.DrawFn) -> Push:
     return Push(
         tuple(draw(st.lists(spans, max_size=3))),
         draw(times),
-        draw(st.none() | times),
         draw(numbers),
         rows=rows,
         examples=draw(numbers),
@@ -216,7 +215,7 @@ def test_sizes_and_names_that_do_not_fit_the_payload_are_rejected(arguments):
 
 @pytest.mark.parametrize(
     ("at", "value"),
-    [(0, -1), (1, -1), (1, 1 << 17), (2, -1), (3, -1), (4, -1), (8, -1), (8, 3), (11, 1.5), (11, np.nan), (13, -1), (13, 6)],
+    [(0, -1), (1, -1), (1, 1 << 17), (2, -1), (3, -1), (4, -1), (6, -1), (6, 3), (9, 1.5), (9, np.nan), (11, -1), (11, 6)],
 )  # fmt: skip
 def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at, value):
     message = round_trip(PUSH)

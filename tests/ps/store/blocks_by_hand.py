@@ -81,7 +81,7 @@ def make_block(
         base=base,
         event_ts_us=epoch * 1_000_000,
         sealed_us=epoch * 1_000_001,
-        ingest_us=None if epoch % 3 == 0 else epoch * 999_999,
+        has_new_examples=epoch % 3 != 0,
         positions={"p0": epoch * 10, f"p{epoch % 3 + 1}": epoch},
         tables=tables or {},
         dense={

@@ -58,7 +58,6 @@ def make_manifest(
         positions={"p1": 7, "p0": 100},
         event_ts_us=1_600_000_000_000_000,
         created_us=created_us,
-        ingest_us=None if epoch % 2 else 1_600_000_000_000_001,
         bytes_written=123,
         rows={"default": 5, "bias": 0},
         aligned=epoch % 2 == 0,

@@ -98,7 +98,6 @@ def test_a_manifest_without_new_blocks_repeats_the_previous_one(saved: Saved) ->
     two = saved.writer.commit(WrittenEpoch({}, 0, 8))
     assert two.at == Cursor(8, 1)
     assert (two.shards, two.event_ts_us, two.worker) == (first.shards, first.event_ts_us, b"w")
-    assert two.ingest_us is None
 
 
 def test_non_consecutive_header_is_rejected(saved: Saved) -> None:

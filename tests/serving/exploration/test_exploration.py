@@ -165,7 +165,7 @@ def push_gradients(shard: Shard, wanted: U64, times: int) -> None:
         counts = np.ones(len(wanted), np.uint32)
         grads = np.full((len(wanted), 1), 0.5 * (-1) ** offset, np.float32)
         rows = {"embedding": RowGradients(wanted, grads, counts)}
-        shard.push(Push((Span("p", offset, offset + 1),), 1_000_000, None, 0, rows))
+        shard.push(Push((Span("p", offset, offset + 1),), 1_000_000, 0, rows))
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,7 @@ def _make_paths(kind: str) -> Ways:
         fids, np.zeros(9, np.uint32), weights, np.empty((9, 0), np.float32), fids[:0]
     )
     replica.apply(
-        Block(MODEL, 0, 0, 1, True, NOW_US, NOW_US, None, {}, {table.name: delta}, dense, {})
+        Block(MODEL, 0, 0, 1, True, NOW_US, NOW_US, False, {}, {table.name: delta}, dense, {})
     )
     return Ways(FastPathReader(SPEC, 100, 100_000), Predictor(SPEC, make_model, replica, clock))
 

@@ -38,8 +38,8 @@ def test_only_new_incremental_updates_count_in_sync_and_staleness_metrics():
     replica.set_change_listener(changes.append)
     status = replica_status("here", replica, None, "no leader")
     assert (status.rows, status.newest_event_ts_us, status.last_error) == (0, None, "no leader")
-    assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0, sealed_us=7_500_000))
-    second = block(2, {2: 1.0, 3: 1.0}, ingest_us=9_000_000)
+    assert replica.apply(block(1, {1: 1.0}, base=True, has_new_examples=True, sealed_us=7_500_000))
+    second = block(2, {2: 1.0, 3: 1.0}, has_new_examples=True)
     assert [replica.apply(update) for update in (second, second, block(1, base=True))] == [1, 0, 0]
     size_bytes = replica.synced.size_bytes
     assert replica.apply(block(3, {4: 1.0, 5: 1.0}))

@@ -207,7 +207,7 @@ def test_an_unknown_table_cannot_be_read() -> None:
 def test_staleness_is_counted_from_the_time_of_the_oldest_version() -> None:
     clock = ManualClock(10_000_000)
     r = replica(shards=2, clock=clock)
-    r.apply(block(1, shard=0, sealed_us=9_000_000, ingest_us=8_500_000))
+    r.apply(block(1, shard=0, sealed_us=9_000_000, has_new_examples=True))
     r.apply(block(1, shard=1, sealed_us=9_500_000))
     clock.advance_s(1.0)
     stats = r.stats()
@@ -215,7 +215,7 @@ def test_staleness_is_counted_from_the_time_of_the_oldest_version() -> None:
     assert r.staleness_by_shard() == {0: 2.0, 1: 1.5}
     assert (stats.staleness.blocks, stats.blocks_applied) == (0, 2)
 
-    r.apply(block(2, shard=1, sealed_us=11_000_000, ingest_us=10_900_000))
+    r.apply(block(2, shard=1, sealed_us=11_000_000, has_new_examples=True))
     assert r.stats().staleness.p50_s == pytest.approx(1.5)
 
 

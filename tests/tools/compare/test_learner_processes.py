@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from tests.processes import wait_until_gone
-from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.clock import SystemClock
 from trilith.cluster.errors import RunError
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.stream.source import Source
@@ -161,7 +161,7 @@ def test_packed_batch_round_trips(tmp_path: Path) -> None:
     )
     plan = training_only_plan(resolve_plan(load_job(job)))
     stream = SharedTrialStream(plan, with_lookups=True)
-    batches = stream.read(ManualClock(), StreamRequest(plan.source.partitions(), [{}]))
+    batches = stream.read(StreamRequest(plan.source.partitions(), [{}]))
     count = 0
     for prepared in batches:
         if prepared is None:

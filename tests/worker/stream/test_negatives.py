@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from tests.model.pipelines import pipeline_of
 from tests.worker.learning import EXAMPLES, make_ready, prepared, records
 from tests.worker.streams import ListSource
-from trilith.base.clock import ManualClock
 from trilith.ingest.sources.drawn_negatives import DrawSection, NegativeSampler
 from trilith.model.batch import Inputs
 from trilith.model.calibration import NegativeSampling
@@ -38,7 +37,7 @@ SAMPLED = replace(EXAMPLES, sampling=NegativeSampling(RATE, "weight"))
 
 def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> list[PreparedBatch]:
     size_at = None if batch_size is None else lambda _: batch_size
-    return list(prepare_batches(iter(batches), SAMPLED, ManualClock(), size_at))
+    return list(prepare_batches(iter(batches), SAMPLED, size_at))
 
 
 def test_sampling_keeps_all_positives_and_reweights_the_kept_negatives() -> None:

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from tests.worker.learning import EXAMPLES, records, reject_all
 from tests.worker.streams import assert_batch_consistent
-from trilith.base.clock import ManualClock
 from trilith.ingest.stream.events import NO_TIME
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.errors import FeatureError
@@ -52,9 +51,8 @@ def check(batch: PreparedBatch, original: MicroBatch, bad: set[int]) -> None:
 @given(bad=st.sets(st.integers(0, 29), max_size=30))
 def test_invalid_records_are_excluded_from_the_prepared_batch(bad: set[int]) -> None:
     raw = with_values(records(100, 130), "click", dict.fromkeys(bad, 7))
-    [batch] = prepare_batches([raw], EXAMPLES, ManualClock(5))
+    [batch] = prepare_batches([raw], EXAMPLES)
     check(batch, raw, {100 + row for row in bad})
-    assert batch.batch.ingest_us == 5
 
 
 @given(
@@ -69,10 +67,8 @@ def test_preparing_batches_together_equals_preparing_them_separately(
     times = np.where(np.isin(np.arange(30), [*timeless]), NO_TIME, raw.event_ts_us)
     raw = replace(raw, event_ts_us=times)
     alone = [part for _, part in raw.split_every(size)]
-    together = list(prepare_batches([raw], EXAMPLES, ManualClock(5), lambda _: size))
-    for batch, other in zip(
-        together, prepare_batches(alone, EXAMPLES, ManualClock(5)), strict=True
-    ):
+    together = list(prepare_batches([raw], EXAMPLES, lambda _: size))
+    for batch, other in zip(together, prepare_batches(alone, EXAMPLES), strict=True):
         assert_batch_consistent(batch.records)
         assert batch.records.places.tolist() == other.records.places.tolist()
         assert list(batch.records.invalid_records) == list(other.records.invalid_records)
@@ -88,7 +84,7 @@ def batch_contents(batch: Batch) -> tuple[object, ...]:
     }
     assert batch.labels is not None
     arrays = (batch.dense.tolist(), batch.event_ts_us.tolist(), batch.labels.tolist())
-    return batch.size, columns, arrays, batch.spans, batch.ingest_us
+    return batch.size, columns, arrays, batch.spans
 
 
 def test_empty_batches_keep_their_offset_ranges() -> None:
@@ -96,14 +92,14 @@ def test_empty_batches_keep_their_offset_ranges() -> None:
         reject_all(records(0, 4)),
         with_values(records(4, 8), "click", dict.fromkeys(range(4), 5)),
     )
-    first, second = prepare_batches([empty, nothing_good], EXAMPLES, ManualClock())
+    first, second = prepare_batches([empty, nothing_good], EXAMPLES)
     assert (first.batch.size, first.batch.spans) == (0, empty.spans)
     check(second, nothing_good, {4, 5, 6, 7})
 
 
 def test_stream_without_timestamps_derives_event_time_from_offsets() -> None:
     examples = replace(EXAMPLES, event_time=OffsetClock(start_us=7, step_us=10))
-    [batch] = prepare_batches([records(3, 6)], examples, ManualClock())
+    [batch] = prepare_batches([records(3, 6)], examples)
     assert batch.batch.event_ts_us.tolist() == [37, 47, 57]
 
 
@@ -112,7 +108,7 @@ def test_implausible_timestamp_is_replaced_by_the_previous_records(absurd: set[i
     raw = records(0, 12)
     times = raw.event_ts_us.copy()
     times[list(absurd)] = NO_TIME
-    [batch] = prepare_batches([replace(raw, event_ts_us=times)], EXAMPLES, ManualClock())
+    [batch] = prepare_batches([replace(raw, event_ts_us=times)], EXAMPLES)
     believed = [row for row in range(12) if row not in absurd]
     expected = [max((b for b in believed if b <= row), default=believed[0]) for row in range(12)]
     assert batch.batch.event_ts_us.tolist() == raw.event_ts_us[expected].tolist()
@@ -121,24 +117,13 @@ def test_implausible_timestamp_is_replaced_by_the_previous_records(absurd: set[i
 
 def test_batch_without_any_plausible_timestamp_is_rejected() -> None:
     raw = records(0, 3)
-    [batch] = prepare_batches(
-        [replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock()
-    )
+    [batch] = prepare_batches([replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES)
     assert (batch.batch.size, batch.retimed) == (0, 0)
     assert {r.reason for r in batch.records.rejected} == {TOO_FAR_AHEAD}
-
-
-def test_each_batch_is_stamped_with_its_read_time() -> None:
-    clock = ManualClock(1)
-    stamps = []
-    for batch in prepare_batches([records(0, 2), records(2, 4)], EXAMPLES, clock):
-        stamps.append(batch.batch.ingest_us)
-        clock.advance_s(2)
-    assert stamps == [1, 2_000_001]
 
 
 def test_a_missing_column_is_a_feature_error() -> None:
     raw = records(0, 4)
     lacking = replace(raw, columns=raw.columns.drop_columns(["age"]))
     with pytest.raises(FeatureError, match="age"):
-        list(prepare_batches([lacking], EXAMPLES, ManualClock()))
+        list(prepare_batches([lacking], EXAMPLES))

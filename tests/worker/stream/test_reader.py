@@ -51,7 +51,7 @@ class ToyShard:
     def push(self, batch: MicroBatch) -> None:
         spans = batch.spans
         if not self.progress.is_applied(spans, 0):
-            self.progress.advance(spans, 0, 0, None)
+            self.progress.advance(spans, 0, 0)
             self.taken += order_of([batch])
 
 

@@ -7,7 +7,6 @@ import pyarrow as pa
 import pytest
 
 from tests.e2e.jobs import job_text
-from trilith.base.clock import ManualClock
 from trilith.job.schema.job_file import parse_job
 from trilith.job.spec_builder import build_spec
 from trilith.model.record_kinds import Effect, Kind
@@ -39,7 +38,7 @@ def prepare(records, **keys):
     columns = pa.record_batch({name: [record.get(name) for record in records] for name in names})
     places = np.arange(len(records))
     raw = MicroBatch(0, len(records), ("p",), (0,), None, places, columns, places)
-    [prepared] = prepare_batches([raw], examples, ManualClock())
+    [prepared] = prepare_batches([raw], examples)
     return prepared
 
 

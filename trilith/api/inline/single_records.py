@@ -174,9 +174,7 @@ class SingleRecords:
 
     def _prepare_batch(self, records: MicroBatch) -> PreparedBatch:
         spec = self._engine.spec
-        [prepared] = prepare_batches(
-            [records], spec.examples, self._engine.clock, None, spec.train.unique
-        )
+        [prepared] = prepare_batches([records], spec.examples, None, spec.train.unique)
         return prepared
 
     def _micro_batch(

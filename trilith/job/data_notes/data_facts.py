@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.record_sizes import SAMPLE_BYTES
@@ -238,7 +237,7 @@ class _SampleTotals:
                 features.computed, columns, features.missing
             )
             self._chunks.append(features.with_computed_columns(columns)[0])
-            for prepared in prepare_batches([raw], self._plan.examples, SystemClock()):
+            for prepared in prepare_batches([raw], self._plan.examples):
                 self._add_batch(prepared)
 
     def _add_batch(self, prepared: PreparedBatch) -> None:

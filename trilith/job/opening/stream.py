@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import U64
-    from trilith.base.clock import Clock
     from trilith.ingest.stream.source import ReadFailures, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
@@ -82,7 +81,7 @@ class _SizedPass(NamedTuple):
 
 
 def open_stream(
-    plan: Plan, clock: Clock, request: StreamRequest, *, unread: ReadFailures | None = None
+    plan: Plan, request: StreamRequest, *, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[PreparedBatch]]]:
     """Yield each remaining pass over the data as (pass number, training batches). `unread` collects read errors."""
     if unread is not None:
@@ -98,16 +97,15 @@ def open_stream(
     has_counts = _may_have_count_weights(plan)
     replay = None
     if plan.train.replay:
-        reread = partial(_reread_examples, plan, clock, request)
+        reread = partial(_reread_examples, plan, request)
         replay = partial(with_replays, spec=plan.train.replay, read=reread)
 
     for number, stream, pass_sizes in _iter_sized_passes(plan, request, unread):
         size_at = _split_sizes(plan, pass_sizes) if _can_merge_batches(plan, stage) else None
-        repeat = _make_repeat_counting(plan, clock, request).apply_to if has_counts else None
+        repeat = _make_repeat_counting(plan, request).apply_to if has_counts else None
         prepare = partial(
             prepare_batches,
             examples=plan.examples,
-            clock=clock,
             size_at=size_at,
             unique=plan.train.unique,
             delay=plan.train.delay if number == 0 else None,
@@ -347,7 +345,7 @@ def _may_have_count_weights(plan: Plan) -> bool:
     return weight is not None and weight.counts is not False and plan.task.events is None
 
 
-def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> Counting:
+def _make_repeat_counting(plan: Plan, request: StreamRequest) -> Counting:
     """Return the object that repeats each example as often as its weight says.
 
     To schedule the repeats, the object may read records a second time. It does so only if the source cannot grow.
@@ -366,7 +364,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     def read_span(span: Span) -> list[PreparedBatch]:
         batches: list[PreparedBatch] = []
         with suppress(SourceError):  # the main reader will raise the same error
-            batches.extend(reread_span(plan, clock, request, span))
+            batches.extend(reread_span(plan, request, span))
         return batches
 
     is_timed = not isinstance(examples.event_time, OffsetClock)
@@ -399,13 +397,11 @@ def _allows_repeats(plan: Plan, model: Pipeline, stage: Stage | None) -> bool:
     return not (has_fake_negatives or any(steps_that_add_or_drop_examples))
 
 
-def reread_span(
-    plan: Plan, clock: Clock, request: StreamRequest, span: Span
-) -> Iterator[PreparedBatch]:
+def reread_span(plan: Plan, request: StreamRequest, span: Span) -> Iterator[PreparedBatch]:
     """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
     stream = read_span_records(plan, span)
     stream = drop_unwanted(stream, pass_number(span.partition), request, plan.examples)
-    yield from prepare_batches(stream, plan.examples, clock)
+    yield from prepare_batches(stream, plan.examples)
 
 
 def read_span_records(plan: Plan, span: Span) -> Iterator[MicroBatch]:
@@ -425,9 +421,9 @@ def read_span_records(plan: Plan, span: Span) -> Iterator[MicroBatch]:
     return reader.read([span.partition], [start], place=span.begin, stop=span.end)
 
 
-def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Span) -> Batch:
+def _reread_examples(plan: Plan, request: StreamRequest, span: Span) -> Batch:
     """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
-    batches = [prepared.batch for prepared in reread_span(plan, clock, request, span)]
+    batches = [prepared.batch for prepared in reread_span(plan, request, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concat_batches(batches)

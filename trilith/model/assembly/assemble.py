@@ -170,7 +170,6 @@ class ExampleSpec:
         columns: pa.RecordBatch,
         event_ts_us: I64,
         spans: Spans = (),
-        ingest_us: int | None = None,
         kinds: U8 | None = None,
     ) -> AssembledBatch:
         """Build a training batch from n raw rows, and report rows with invalid values as bad rows.
@@ -218,7 +217,6 @@ class ExampleSpec:
             event_ts_us=event_ts_us,
             labels=labels,
             spans=spans,
-            ingest_us=ingest_us,
             weights=weights,
             exact=self.features.unrounded_numerics(rows),
             served=None if self.served is None else self.served.extract(columns, labels, spans),

@@ -145,7 +145,7 @@ class _TrialRunner:
         for number, received in self._received.items():
             plans = [trial.plan for trial in trials if trial.stream == number]
             streams[number] = SharedBatches(
-                plans[0], clock, received.read, followers=len(plans), at_work=1
+                plans[0], received.read, followers=len(plans), at_work=1
             )
 
         outcomes = run_trials(

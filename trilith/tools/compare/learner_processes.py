@@ -73,7 +73,7 @@ class LearnerProcesses:
         """Run the trials. Call compile() first. Raises RunError if a process dies."""
         pruner.on_stop = self._stop_trials
         changed = threading.Condition()
-        sent = self._assign_trials(trials, streams, pruner, clock, changed)
+        sent = self._assign_trials(trials, streams, pruner, changed)
         try:
             for process in self._processes:
                 process.start(hashed=hashed)
@@ -124,7 +124,6 @@ class LearnerProcesses:
         trials: Sequence[Trial],
         streams: Mapping[int, SharedTrialStream],
         monitor: TrialMonitor,
-        clock: Clock,
         changed: threading.Condition,
     ) -> dict[int, SentStream]:
         """Assign trials to processes in snake order, as later ones often cost more. Return their streams."""
@@ -141,7 +140,6 @@ class LearnerProcesses:
             number: SentStream(
                 number,
                 stream,
-                clock,
                 followers=sum(number in needed for needed in streams_by_process),
             )
             for number, stream in streams.items()

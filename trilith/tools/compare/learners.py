@@ -55,8 +55,7 @@ def run_trials_locally(
     shared = {
         number: SharedBatches(
             stream.plan,
-            clock,
-            partial(stream.read, clock),
+            stream.read,
             followers=sum(trial.stream == number for trial in trials),
             at_work=available_cpus(),
         )

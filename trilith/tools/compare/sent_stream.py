@@ -26,7 +26,6 @@ from trilith.worker.stream.shared_stream import SharedStream
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from trilith.base.clock import Clock
     from trilith.ingest.stream.source import Source
     from trilith.tools.compare.learner_messages import Opened
     from trilith.tools.compare.shared_batches import SharedTrialStream
@@ -50,12 +49,9 @@ class _SizedPayload(NamedTuple):
 class SentStream:
     """A stream of training batches that is read once and sent to `followers` processes."""
 
-    def __init__(
-        self, number: int, stream: SharedTrialStream, clock: Clock, *, followers: int
-    ) -> None:
+    def __init__(self, number: int, stream: SharedTrialStream, *, followers: int) -> None:
         self._number = number
         self._stream = stream
-        self._clock = clock
         self._open_lock = threading.Lock()
         # The request of the first process that opens the stream. It decides where the one read starts.
         self._opened: Opened | None = None
@@ -99,7 +95,7 @@ class SentStream:
         request = StreamRequest(
             opened.partitions, opened.states, is_over=lambda: self._shared.is_finished
         )
-        batches = self._stream.read(self._clock, request)
+        batches = self._stream.read(request)
         for group in iter_groups(batches, self._batches_at_once, batch_bytes):
             packed = [
                 None if batch is None else pack_batch(batch, columns, served) for batch in group

@@ -21,7 +21,6 @@ from trilith.worker.stream.shared_stream import SharedStream
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.base.clock import Clock
     from trilith.ingest.stream.events import EventChunk
     from trilith.job.plan import Plan
     from trilith.ps.stream import Positions
@@ -63,11 +62,11 @@ class SharedTrialStream:
     plan: Plan
     with_lookups: bool
 
-    def read(self, clock: Clock, request: StreamRequest) -> Iterator[PreparedBatch | None]:
+    def read(self, request: StreamRequest) -> Iterator[PreparedBatch | None]:
         removals = source_removals(self.plan, self.plan.source)
         request = replace(request, skips=removals.skips.ranges, deletions=removals.deletions)
         lookups = LookupBuilder(self.plan.examples.features.layout.tables)
-        for _, batches in open_stream(self.plan, clock, request):
+        for _, batches in open_stream(self.plan, request):
             for prepared in batches:
                 if self.with_lookups:
                     yield prepared.with_lookups(lookups.build(prepared.batch))
@@ -101,12 +100,9 @@ class SharedBatches:
     Only one read from start to end is shared. A worker that rewinds, as after a shard failure, reads alone.
     """
 
-    def __init__(
-        self, plan: Plan, clock: Clock, read: Read, *, followers: int, at_work: int | None
-    ) -> None:
+    def __init__(self, plan: Plan, read: Read, *, followers: int, at_work: int | None) -> None:
         """Share the batches among `followers` workers, of which at most `at_work` (None: all) train at once."""
         self._plan = plan
-        self._clock = clock
         self._read = read
         self._open_lock = threading.Lock()
         self._partitions: Sequence[str] | None = None
@@ -149,7 +145,7 @@ class SharedBatches:
         if is_shared and list(request.partitions) == list(self._partitions):
             return self._iter_passes(follower, request.is_over)
         self._shared.remove_follower(follower)
-        return open_stream(self._plan, self._clock, request)
+        return open_stream(self._plan, request)
 
     def _iter_passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
         batches = self._shared.iter_for_follower(follower, is_over)

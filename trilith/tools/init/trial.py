@@ -245,7 +245,7 @@ def _predict_frozen(engine: Engine, plan: Plan, records: int) -> F64:
     """Return [3, examples]: the labels, predictions and weights of a plan's records."""
     stream = read_span(plan, plan.source.partitions()[0], 0, records)
     parts = [np.empty((3, 0))]
-    for prepared in prepare_batches(stream, plan.examples, engine.clock):
+    for prepared in prepare_batches(stream, plan.examples):
         if (batch := prepared.batch).size:
             slates = equal_run_bounds(prepared.records.slate_starts.view(np.uint64))
             scores = engine.predictor.predict_examples(batch, slates).probabilities
