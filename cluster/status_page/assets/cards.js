@@ -103,6 +103,12 @@ const addCard = (card) => {
   $("charts").insertBefore(card.element, next?.element ?? null);
 };
 
+const drawChart = (card, data) => {
+  const filled = card.lines.length === 1 && card.from_zero;
+  const series = card.lines.map(([, name, color]) => ({name, color, filled}));
+  card.chart = charts.draw(card.plot, {...card, series, x: "wall", height: narrow.matches ? 52 : 130, bare: narrow.matches}, data);
+};
+
 const showCard = (card, job, course) => {
   const latest = (column) => job.latest[column];
   const columns = card.lines.map(([column]) => column);
@@ -115,12 +121,8 @@ const showCard = (card, job, course) => {
   render(card.about, key(1), card.note(job, latest));
 
   const data = course.points(columns);
-  if (card.chart) {
-    card.chart.setData(data);
-    return;
-  }
-  const series = card.lines.map(([, name, color]) => ({name, color, filled: isAlone && card.from_zero}));
-  card.chart = charts.draw(card.plot, {...card, series, x: "wall", height: narrow.matches ? 52 : 130, bare: narrow.matches}, data);
+  if (card.chart) card.chart.setData(data);
+  else drawChart(card, data);
 };
 
 export const showCards = (job, course) => {
@@ -132,9 +134,11 @@ export const showCards = (job, course) => {
   }
 };
 
+/* Redraw at once, because no further status arrives during an outage. */
 narrow.addEventListener("change", () => {
-  for (const card of CARDS) {
-    card.chart?.destroy();
-    card.chart = null;
+  for (const card of CARDS.filter(({chart}) => chart)) {
+    const {data} = card.chart;
+    card.chart.destroy();
+    drawChart(card, data);
   }
 });

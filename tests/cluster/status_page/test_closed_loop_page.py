@@ -111,6 +111,13 @@ def test_page_follows_a_job_through_a_restart(start, browser: Browser) -> None:
         page.locator("#health.bad", has_text="The job has not responded").wait_for()
         assert "training" not in page.locator("#about").inner_text()
 
+        # The last charts are redrawn for a narrow window, although no status arrives.
+        plot = card(page, "Staleness").locator("canvas")
+        wide_chart = plot.element_handle()
+        page.set_viewport_size({"width": 390, "height": 800})
+        until(lambda: not wide_chart.evaluate("node => node.isConnected"), "the chart is replaced")
+        assert plot.is_visible()
+
         with start():
             page.locator("#summary", has_text="The served model is").wait_for()
             assert model_version(page) >= last_version
