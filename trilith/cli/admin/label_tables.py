@@ -96,9 +96,10 @@ def _slice_tables(labels: Mapping[str, LabelMetrics]) -> Iterator[RenderableType
 
     for column, by_value in cells.items():
         periods = [period for row in by_value.values() for period in row.values()]
-        error = "AUC (RMSE for numbers)" if any(period.rmse for period in periods) else "AUC"
+        metrics = sorted({"AUC" if period.rmse is None else "RMSE" for period in periods})
         latest = max(periods, key=lambda period: period.end_us or 0)
-        yield Text(f"{error} and calibration by {column}, {format_period(latest)}", "dim")
+        caption = f"{' or '.join(metrics)} and calibration by {column}, {format_period(latest)}"
+        yield Text(caption, "dim")
 
         for headings in batched(labels, _SIDE_BY_SIDE, strict=False):
             table = make_table(column, "examples", *headings, text=(column,))
