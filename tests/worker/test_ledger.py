@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -250,3 +251,20 @@ def test_metrics_do_not_depend_on_how_often_they_are_read() -> None:
             ledger.record_outcome(batch, learned)
         assert often.metrics.totals().examples == 8 * (number + 1)
     assert seldom.metrics.to_dict() == often.metrics.to_dict()
+
+
+@pytest.mark.parametrize("values", [3, 40])
+def test_groups_do_not_depend_on_how_often_they_are_read(values: int) -> None:
+    spec = MetricsSpec(group_by=("country",), group_capacity=2, frozen_s=None)
+    seldom, often = (Ledger(ProgressiveMetrics(spec), Quarantine()) for _ in range(2))
+    random = np.random.default_rng(0)
+    for batch in prepared(*(records(at, at + 4) for at in range(0, 400, 4))):
+        countries = pa.array(random.zipf(1.8, 4) % values)
+        columns = batch.records.columns.append_column("country", countries)
+        sliced = replace(batch, records=replace(batch.records, columns=columns))
+        learned = BatchResult(random.random(4, np.float32))
+        for ledger in (seldom, often):
+            ledger.record_outcome(sliced, learned)
+        assert often.metrics.totals().examples == batch.records.end
+
+    assert seldom.metrics.to_dict()["groups"] == often.metrics.to_dict()["groups"]

@@ -119,6 +119,7 @@ class _Unscored(NamedTuple):
     slates: I64
     weights: F32 | None
     shown: U64 | None
+    groups: Mapping[str, EncodedKeys]
     users: U64 | None
 
 
@@ -570,13 +571,14 @@ class Ledger:
 
         scored = predictions.scored
         shown = None if spec.shown is None else batch.columns[spec.shown].fids
-        if groups is not None:
-            # The choice of the frequent values must not depend on when the buffer is flushed, so score this at once.
-            self._metrics.update(scored, labels, times_us, encoded, slates, weights, shown, users)
-        else:
+        if all(metrics.tracks(encoded) for metrics in metrics_of_each_label(self._metrics)):
             self._unscored.append(
-                _Unscored(scored, labels, times_us, slates, weights, shown, users)
+                _Unscored(scored, labels, times_us, slates, weights, shown, encoded, users)
             )
+        else:
+            # The choice of the frequent values must not depend on when the buffer is flushed, so score this at once.
+            self._flush_unscored()
+            self._metrics.update(scored, labels, times_us, encoded, slates, weights, shown, users)
 
         if batch.hashes is not None:
             self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
@@ -608,16 +610,20 @@ class Ledger:
                 None if users[0] is None else np.concatenate(users),
             )
 
+        self._flush_unscored()
+
+    def _flush_unscored(self) -> None:
         unscored = self._unscored
         self._unscored = []
         if unscored:
-            probabilities, labels, event_ts_us, slates, weights, shown, users = zip(
+            probabilities, labels, event_ts_us, slates, weights, shown, groups, users = zip(
                 *unscored, strict=True
             )
             self._metrics.update(
                 np.concatenate(probabilities),
                 np.concatenate(labels),
                 np.concatenate(event_ts_us),
+                groups=concatenate_groups(groups),
                 records=np.concatenate(slates),
                 # Either all batches of a job have weights or none does.
                 weights=None if weights[0] is None else np.concatenate(weights),

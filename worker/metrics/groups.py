@@ -81,6 +81,11 @@ class GroupedSums:
         rows = self._assign_rows(keys.names, np.bincount(keys.codes, minlength=len(keys.names)))
         self._sums.add(logits, labels, rows[keys.codes], weights)
 
+    def tracks(self, keys: EncodedKeys) -> bool:
+        """Return whether the values of all these examples have rows, so that adding them displaces no value."""
+        has_row = np.array([name in self._rows for name in keys.names], np.bool_)
+        return bool(has_row[keys.codes].all())
+
     def summaries(self) -> dict[str, MetricSummary]:
         """Return the metrics by value, most frequent first and OTHER last."""
         examples = self._sums.examples
