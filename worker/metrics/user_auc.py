@@ -9,6 +9,7 @@ import numpy as np
 
 from trilith.model.fids import is_anonymous
 from trilith.worker.errors import MetricsError
+from trilith.worker.kernels.cells import merge_cells
 from trilith.worker.metrics.scored_examples import ScoredExamples
 from trilith.worker.metrics.sums import LOGIT_LIMIT, pack_counts, unpack_counts
 
@@ -117,7 +118,7 @@ class UserSample:
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the result of to_dict() into this empty sample."""
         self._cutoff = int(state["cutoff"])
-        self._keys = np.frombuffer(state["keys"], "<u8")
+        self._keys = np.frombuffer(state["keys"], "<u8").copy()
         self._weights = unpack_counts(state["weights"])
         if len(self._keys) != len(self._weights):
             raise MetricsError("invalid metrics state: the arrays of its users differ in length")
@@ -152,22 +153,14 @@ class UserSample:
     def _insert_cells(self, keys: U64, weights: I64) -> None:
         """Add cells in any order. Only these are sorted, because they are usually far fewer than the sample's."""
         order = np.argsort(keys)
-        starts = _run_starts(keys[order])
-        keys = keys[order[starts]]
-        weights = np.add.reduceat(weights[order], starts)
-
-        if not len(self._keys):
-            self._keys = keys
-            self._weights = weights
-            return
-
-        places = self._keys.searchsorted(keys)
-        is_known = self._keys.take(places, mode="clip") == keys
-        self._weights[places[is_known]] += weights[is_known]
-        new = np.flatnonzero(~is_known)
-        if len(new):
-            self._keys = np.insert(self._keys, places[new], keys[new])
-            self._weights = np.insert(self._weights, places[new], weights[new])
+        most_cells = len(self._keys) + len(keys)
+        merged_keys = np.empty(most_cells, np.uint64)
+        merged_weights = np.empty(most_cells, np.int64)
+        count = merge_cells(
+            self._keys, self._weights, keys[order], weights[order], merged_keys, merged_weights
+        )
+        self._keys = merged_keys[:count]
+        self._weights = merged_weights[:count]
 
 
 def _hash_users(users: U64) -> U64:

@@ -1,5 +1,6 @@
 """The recent metrics of labels and slices, and the AUC within each user, against plain references."""
 
+from collections import Counter
 from dataclasses import replace
 
 import msgpack
@@ -8,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.model.fids import MISSING_IDENTITY, text_identities
+from trilith.worker.kernels.cells import merge_cells
 from trilith.worker.metrics.groups import OTHER, encode_group_keys
 from trilith.worker.metrics.heads import new_metrics, read_metrics
 from trilith.worker.metrics.label_metrics import format_period, printable_value
@@ -210,6 +212,23 @@ def test_the_user_auc_is_weighted_and_leaves_out_examples_without_a_user():
     result = metrics_of(stream | {"weights": weights}).user_auc()
     assert result.users == 40
     assert abs(result.auc - expected) <= result.error < 0.001
+
+
+@pytest.mark.parametrize(("old", "new"), [(0, 0), (0, 30), (30, 0), (30, 50)])
+def test_merged_cells_equal_a_counter(old, new):
+    random = np.random.default_rng(old + new)
+    # The keys lie on both sides of 2^63.
+    keys, new_keys = (
+        np.sort(random.integers(2**63 - 20, 2**63 + 20, n, np.uint64)) for n in (old, new)
+    )
+    weights, new_weights = (random.integers(1, 9, n) for n in (old, new))
+    expected = Counter()
+    for key, weight in zip([*keys, *new_keys], [*weights, *new_weights], strict=True):
+        expected[key] += weight
+
+    out_keys, out_weights = np.empty(old + new, np.uint64), np.empty(old + new, np.int64)
+    count = merge_cells(keys, weights, new_keys, new_weights, out_keys, out_weights)
+    assert [*zip(out_keys[:count], out_weights[:count], strict=True)] == sorted(expected.items())
 
 
 def test_a_full_sample_ignores_order_and_is_within_its_error():
