@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from functools import partial
 from unittest.mock import Mock, call
 
@@ -67,5 +68,5 @@ def test_the_replica_is_scanned_once_per_version_and_after_a_timeout():
         clock.advance_s(0.125)
         return not versions
 
-    _run_keeper(keeper, clock, Mock(), Mock(wait=wait, is_set=lambda: False))
+    _run_keeper(keeper, clock, Mock(), Mock(wait=wait, is_set=lambda: False), deque())
     assert keeper.scan_changes.mock_calls == [call(sweep_share=s / 5) for s in (0.125, 0.25, 0.5)]

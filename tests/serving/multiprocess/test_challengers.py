@@ -2,11 +2,13 @@
 
 import os
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
+import grpc
 import numpy as np
+import psutil
 import pytest
 
 from tests.conditions import until
@@ -169,9 +171,15 @@ def test_a_model_that_crashes_the_processes_is_given_up(pool):
 
     until(lambda: pool.challenger and pool.challenger.fault, "the fault is reported")
     assert "serving processes exited" in pool.challenger.fault
-    until(lambda: pool.server.wait_current(1.0), "the processes have recovered")
-    with connect_to_each(pool.server) as connections:
-        assert [each.shares() for each in connections.values()] == [{MODEL: 1.0}] * 2
+
+    def shares_in_each_process():
+        # A process that had begun the warm-up before the fault may still exit, which breaks its connection.
+        exits = psutil.NoSuchProcess, grpc.RpcError, ValueError
+        with suppress(*exits), connect_to_each(pool.server) as connections:
+            return [each.shares() for each in connections.values()]
+        return None
+
+    until(lambda: shares_in_each_process() == [{MODEL: 1.0}] * 2, "the processes have recovered")
 
 
 @pytest.mark.system

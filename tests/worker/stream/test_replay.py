@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from tests.e2e.plans import Job, plan_of
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records
-from trilith.base.clock import ManualClock
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.stream.source import Source
 from trilith.job.opening import stream
@@ -130,6 +129,4 @@ class Emptied(Source):
 def test_silently_deleted_records_raise_a_source_error_on_replay() -> None:
     plan = plan_of(Job(source=Emptied()))
     with pytest.raises(SourceError, match="no longer holds these records"):
-        stream._reread_examples(
-            plan, ManualClock(), StreamRequest(["p"], [], {}), Span("p", 20, 30)
-        )
+        stream._reread_examples(plan, StreamRequest(["p"], [], {}), Span("p", 20, 30))
