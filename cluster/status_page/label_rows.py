@@ -26,7 +26,9 @@ def labels_to_json(job: JobSnapshot) -> list[dict[str, Any]]:
     """Return the row of each label, with the rows of its slices."""
     levels: dict[str, Level] = {label.label: "warning" for label in miscalibrated_labels(job)}
     levels |= dict.fromkeys(alarmed_labels(job), "bad")
-    broken = {(one.label, one.slice.column, one.slice.value) for one in broken_slices(job)}
+    broken = {
+        (change.label, change.slice.column, change.slice.value) for change in broken_slices(job)
+    }
     return [
         {
             "label": label.label,

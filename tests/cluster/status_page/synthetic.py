@@ -86,7 +86,9 @@ def job_at(second: float, dice: Generator) -> JobSnapshot:
 
 
 def with_staleness(job: JobSnapshot, age_s: float) -> JobSnapshot:
-    replicas = [replace(one, status=replace(one.status, age_s=age_s)) for one in job.replicas]
+    replicas = [
+        replace(replica, status=replace(replica.status, age_s=age_s)) for replica in job.replicas
+    ]
     return replace(job, replicas=replicas)
 
 

@@ -25,7 +25,9 @@ def test_the_recent_slices_have_the_examples_of_both_workers(tmp_path, cluster):
 
         def slice_sizes():
             labels = job.target.status().labels
-            return [(entry.value, entry.recent.examples) for one in labels for entry in one.slices]
+            return [
+                (entry.value, entry.recent.examples) for label in labels for entry in label.slices
+            ]
 
         def has_all_examples():
             return any(label.total.examples == 4_000 for label in job.target.status().labels)
