@@ -10,7 +10,7 @@ Each column of a reference sums to 1. `seen` is the Observation of one window.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -63,6 +63,18 @@ class WindowMetrics:
     coverage: F64
 
 
+class _Metric(NamedTuple):
+    """A monitored metric.
+
+    kind: The kind whose thresholds apply. A metric of served predictions has those of the same metric at training time.
+    column: The column that it measures, if any.
+    """
+
+    name: str
+    kind: str
+    column: str | None = None
+
+
 class MetricSet:
     """The metrics that anomaly detection monitors, such as a column's missing rate, and their thresholds.
 
@@ -78,50 +90,45 @@ class MetricSet:
 
     def __init__(self, columns: ObservedColumns) -> None:
         self.columns = columns
-
-        # The metrics of each label come first, then those of the whole stream, and then those of the columns.
-        per_label = [(kind, label) for label in columns.labels for kind in label_kinds(label)]
-        of_stream = [("association", columns.labels[0].name), ("gradient", ""), ("rejected", "")]
-        per_column = [(kind, column) for kind in OF_IDS for column in columns.ids]
-        per_column += [(kind, column) for kind in OF_NUMBERS for column in columns.numbers]
-        self.names = (
-            *(_metric_name(kind, label.name) for kind, label in per_label),
-            *(_metric_name(kind, subject) for kind, subject in of_stream + per_column),
-        )
+        metrics = _monitored_metrics(columns)
+        self.names = tuple(metric.name for metric in metrics)
 
         # A metric's kind determines its thresholds.
-        kinds = [_kind_at_training(kind, label) for kind, label in per_label]
-        kinds += [kind for kind, _ in of_stream + per_column]
-        column_of = [None] * (len(kinds) - len(per_column)) + [column for _, column in per_column]
-
+        kinds = [metric.kind for metric in metrics]
         self.least: F64 = np.array([_LEAST[kind] for kind in kinds])
         self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
-        self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
-        self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
+
+        def of_kinds(*wanted: str) -> Bool:
+            return np.array([kind in wanted for kind in kinds])
+
+        def of_columns(wanted: Collection[str]) -> Bool:
+            return np.array([metric.column in wanted for metric in metrics])
+
+        self.falls = of_kinds(*_FALLS)
+        self.rises = ~of_kinds(*_NEVER_RISES)
+        self.of_fit = of_kinds("entropy", "calibration", "scale", "gradient")
+        self.is_rate = of_kinds("label", "nonzero", "weighted")
+        self._is_labeled = of_kinds("labeled")
+        self._is_missing = of_kinds("missing")
+        self._is_calibration = of_kinds("calibration", "scale")
+        self._is_checked = ~of_columns(columns.unchecked)
+
         # The statistics and pair counts are the last `columns.counted` numeric columns.
-        count_columns = columns.numbers[len(columns.numbers) - columns.counted :]
-        self.of_counts: Bool = np.array([column in count_columns for column in column_of])
-        self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
-        self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "scale", "gradient"))
-        self.is_rate: Bool = np.isin(kinds, ("label", "nonzero", "weighted"))
-        self._is_labeled: Bool = np.array(kinds) == "labeled"
-        self._is_missing: Bool = np.array(kinds) == "missing"
+        self.of_counts = of_columns(columns.numbers[len(columns.numbers) - columns.counted :])
+        self.shows_damage = of_kinds(*_SHOWS_DAMAGE) & ~self.of_counts
+
         # A shifted mean or a constant value is left out, because it is the usual sign of a wrong unit or a default.
-        is_numeric = np.array([column in columns.numbers for column in column_of])
-        self.may_recur: Bool = self._is_missing | (is_numeric & (np.array(kinds) == "distribution"))
-        self._is_calibration: Bool = np.isin(kinds, ("calibration", "scale"))
-        self._is_checked: Bool = np.array([column not in columns.unchecked for column in column_of])
+        is_numeric_distribution = of_columns(columns.numbers) & of_kinds("distribution")
+        self.may_recur = self._is_missing | is_numeric_distribution
 
         # The positions of the mean metrics, which come last.
-        self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
+        self.means = slice(len(metrics) - len(columns.numbers), len(metrics))
+
+        # The positions of the metrics that need a varying column, and of that column's "heaviest" metric.
+        self._varying: I64 = np.flatnonzero(of_kinds(*_VARYING))
         places = {name: place for place, name in enumerate(self.names)}
-        # The metrics that need a varying column, and the position of that column's most-frequent-value
-        # metric.
-        self._varying: I64 = np.flatnonzero([kind in _VARYING for kind in kinds])
-        self._heaviest: I64 = np.array(
-            [places[f"heaviest of {column_of[index]}"] for index in self._varying],
-            np.int64,
-        )
+        heaviest = [places[f"heaviest of {metrics[place].column}"] for place in self._varying]
+        self._heaviest: I64 = np.array(heaviest, np.int64)
 
     def names_of(self, kinds: Collection[str]) -> frozenset[str]:
         """Return the names of the metrics of these kinds, for all labels and columns."""
@@ -241,6 +248,27 @@ class MetricSet:
 
 def kind_of(name: str) -> str:
     return name.partition(" of ")[0]
+
+
+def _monitored_metrics(columns: ObservedColumns) -> list[_Metric]:
+    """List the metrics of each label, then those of the whole stream, and then those of the columns."""
+    of_labels = [
+        _Metric(_metric_name(kind, label.name), _kind_at_training(kind, label))
+        for label in columns.labels
+        for kind in label_kinds(label)
+    ]
+    of_stream = [
+        _Metric(_metric_name("association", columns.labels[0].name), "association"),
+        _Metric("gradient", "gradient"),
+        _Metric("rejected", "rejected"),
+    ]
+    of_columns = [
+        _Metric(_metric_name(kind, column), kind, column)
+        for kinds, names in ((OF_IDS, columns.ids), (OF_NUMBERS, columns.numbers))
+        for kind in kinds
+        for column in names
+    ]
+    return [*of_labels, *of_stream, *of_columns]
 
 
 def _kind_at_training(kind: str, label: ObservedLabel) -> str:
