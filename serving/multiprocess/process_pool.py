@@ -28,12 +28,12 @@ from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.listening import PortUnavailableError
-from trilith.base.stopwatch import Stopwatch
 from trilith.base.watched_files import reload_listeners
 from trilith.serving.errors import ServerStartError, ServingError
 from trilith.serving.multiprocess.child import ServingProcessSpec
 from trilith.serving.multiprocess.child_handle import ServingProcess
 from trilith.serving.multiprocess.fork_client import ForkClient
+from trilith.serving.multiprocess.hang_watch import CHECK_EVERY_S, HangWatch
 from trilith.serving.multiprocess.impression_channel import write_impressions
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.pool_ports import PoolPorts
@@ -80,13 +80,6 @@ _PREPARE_S = START_S + 600.0
 _MOST_EXITS = 2
 # How long a heartbeat or a scrape waits for the processes' current state before it uses the previous one.
 _POLL_S = 0.5
-# Each process sends metrics this often.
-_PULSE_S = 1.0
-# A process that has missed its reports for this long counts as hung in the job's status.
-_SILENT_S = 3.0
-# Some processes are killed no sooner than this. A slow sole process is better than none, and the libraries that a new
-# model loads can hold the GIL of all processes at once.
-_SLOW_HANG_TIMEOUT_S = 30.0
 # The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
 # The time allowed for writing the last impressions.
@@ -168,8 +161,7 @@ class MultiprocessServer:
         # The reason for the latest failure to start a process, if any.
         self._fault: str | None = None
         self._stopping = False
-        # The clock for `heard_s`, which _kill_hung_processes() advances. It excludes pauses of this process.
-        self._stopwatch_s = 0.0
+        self._hang_watch = HangWatch(clock, config, self._report_change)
 
     @property
     def port(self) -> int:
@@ -520,7 +512,7 @@ class MultiprocessServer:
                 # None suspends the hang check, so that the time spent here does not count as the child's silence.
                 process.heard_s = None
                 self._on_message(slot, process, message)
-                process.heard_s = self._stopwatch_s
+                process.heard_s = self._hang_watch.now_s
         except EOFError:
             if not slot.has_begun and self._fault is None:
                 self._record_fault("a serving process exited while starting")
@@ -581,32 +573,20 @@ class MultiprocessServer:
             self.on_change()
 
     def _kill_hung_processes(self) -> None:
-        """Mark serving processes that have gone silent, and kill them later. Their supervising threads start replacements."""
-        stopwatch = Stopwatch(self._clock, _PULSE_S)
+        """Kill the serving processes that hang, until shutdown. Their supervising threads start replacements."""
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 4):
+                if self._changed.wait_for(lambda: self._stopping, CHECK_EVERY_S):
                     return
                 serving = [process for process in self._running() if process.is_serving]
 
-            self._stopwatch_s = stopwatch.elapsed_s()
-            for process in serving:
-                heard_s = process.heard_s
-                silent_s = 0.0 if heard_s is None else self._stopwatch_s - heard_s
-                is_silent = silent_s >= _SILENT_S
-                if is_silent != process.is_silent:
-                    process.is_silent = is_silent
-                    self.on_change()
-                if silent_s >= self._hang_timeout_s(process):
-                    logger.warning(
-                        "a serving process of %s is not responding; killing it", self.target
-                    )
-                    process.kill()
-                    process.is_serving = False
+            for process in self._hang_watch.find_hung(serving):
+                logger.warning("a serving process of %s is not responding; killing it", self.target)
+                process.kill()
+                process.is_serving = False
 
-    def _hang_timeout_s(self, process: ServingProcess) -> float:
-        may_be_slow = self.config.in_child or process.is_warming_up
-        return max(self.config.hang_timeout_s, _SLOW_HANG_TIMEOUT_S if may_be_slow else 0.0)
+    def _report_change(self) -> None:
+        self.on_change()
 
     def _record_fault(self, reason: str) -> None:
         with self._changed:
