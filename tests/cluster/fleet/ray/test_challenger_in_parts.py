@@ -1,6 +1,5 @@
 """On a cluster whose servers have two parts, a challenger takes over without a failed request."""
 
-import threading
 from contextlib import suppress
 
 import pytest
@@ -8,6 +7,7 @@ import ray
 from ray.exceptions import RayError
 
 import trilith
+from tests.cluster.fleet.ray.served_job import served_job
 from tests.conditions import DEADLINE_S, until
 from tests.e2e.parted_models import (
     DELETED_USER,
@@ -18,13 +18,8 @@ from tests.e2e.parted_models import (
     checked_traffic,
 )
 from tests.e2e.served_models import is_ready
-from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
-from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.names import member_name
-from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.opening.runtime import ProcessCounts
-from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.client.service_client import RetrySettings
 from trilith.serving.errors import NoReplicaError
@@ -84,38 +79,30 @@ def test_a_challenger_is_added_gets_half_of_the_traffic_and_is_promoted(
     scores = {"champion": champion.train(1), "challenger": challenger.train(2)}
     trained = trilith.load(challenger.file).embeddings("user").to_pydict()
 
-    spread = ProcessCounts(shards=1, standbys=0, workers=1, replicas=1)
-    job = JobText.read(champion.file, spread=spread, serve=True)
-    with launch_job(job, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
-        stop = threading.Event()
-        assert run.wait_until_serving(stop, lambda _: None, DEADLINE_S)
-        poll = run.monitor(stop, lambda _: stop.set())
+    with served_job(cluster, champion.file) as admin:
+        until(lambda: [replica.ready for replica in admin.status().replicas] == [True, True])
+        addresses = [replica.address for replica in admin.status().replicas]
+        with (
+            PredictClient(addresses, timeout_s=DEADLINE_S) as client,
+            checked_traffic(addresses, scores, ROUNDS) as traffic,
+        ):
+            traffic.wait_for("champion")
+            admin.forget("user", [str(DELETED_USER)])
+            admin.add_model(challenger.source, 0.5, new_columns=False)
+            until(lambda: is_ready(admin, "challenger"))
+            # Half of the hashed request IDs, within six standard deviations.
+            assert 140 <= traffic.next(400).count("challenger") <= 260
+            for name, before in scores.items():
+                assert_user_is_deleted(client, name, before)
 
-        with AdminClient(poll.admin, token=poll.admin_secret) as admin:
-            until(lambda: [replica.ready for replica in admin.status().replicas] == [True, True])
-            addresses = [replica.address for replica in admin.status().replicas]
-            with (
-                PredictClient(addresses, timeout_s=DEADLINE_S) as client,
-                checked_traffic(addresses, scores, ROUNDS) as traffic,
-            ):
-                traffic.wait_for("champion")
-                admin.forget("user", [str(DELETED_USER)])
-                admin.add_model(challenger.source, 0.5, new_columns=False)
-                until(lambda: is_ready(admin, "challenger"))
-                # Half of the hashed request IDs, within six standard deviations.
-                assert 140 <= traffic.next(400).count("challenger") <= 260
-                for name, before in scores.items():
-                    assert_user_is_deleted(client, name, before)
+            admin.promote("challenger", max_behind_s=1e12)
+            assert set(traffic.next(40)) == {"challenger"}
+            assert_user_is_deleted(client, "live", scores["challenger"])
 
-                admin.promote("challenger", max_behind_s=1e12)
-                assert set(traffic.next(40)) == {"challenger"}
-                assert_user_is_deleted(client, "live", scores["challenger"])
-
-                embeddings = dict(zip(trained["id"], trained["embedding"], strict=True))
-                kept = [user for user in embeddings if int(user) != DELETED_USER]
-                served = client.lookup("user", kept).embeddings.tolist()
-                assert served == [embeddings[user] for user in kept]
+            embeddings = dict(zip(trained["id"], trained["embedding"], strict=True))
+            kept = [user for user in embeddings if int(user) != DELETED_USER]
+            served = client.lookup("user", kept).embeddings.tolist()
+            assert served == [embeddings[user] for user in kept]
 
         if has_kills:
             restart_coordinator_and_part(addresses, scores)
-        run.finish()

@@ -1,12 +1,12 @@
 """On a cluster whose server has two processes, a challenger takes over, and survives the restart of the replica."""
 
-import threading
 from contextlib import suppress
 
 import pytest
 import ray
 from ray.exceptions import RayError
 
+from tests.cluster.fleet.ray.served_job import served_job
 from tests.conditions import DEADLINE_S, until
 from tests.e2e.parted_models import (
     DELETED_USER,
@@ -16,13 +16,8 @@ from tests.e2e.parted_models import (
     checked_traffic,
 )
 from tests.e2e.served_models import is_ready
-from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.fleet.ray.actors import find_actor
-from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.names import member_name
-from trilith.cluster.fleet.ray.shipping import JobText
-from trilith.job.opening.runtime import ProcessCounts
-from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 
 
@@ -57,22 +52,15 @@ def test_a_challenger_is_promoted_and_restored(cluster, tmp_path):
     challenger = Job.write(tmp_path, "challenger", model={"kind": "fm", "dim": 4})
     scores = {"champion": champion.train(1), "challenger": challenger.train(2)}
 
-    spread = ProcessCounts(shards=1, standbys=0, workers=1, replicas=1)
-    job = JobText.read(champion.file, spread=spread, serve=True)
-    with launch_job(job, cluster.address, wanted=ResumeSpec(), notify=print, step=print) as run:
-        stop = threading.Event()
-        assert run.wait_until_serving(stop, lambda _: None, DEADLINE_S)
-        poll = run.monitor(stop, lambda _: stop.set())
-
-        with AdminClient(poll.admin, token=poll.admin_secret) as admin:
-            until(lambda: [replica.ready for replica in admin.status().replicas] == [True])
-            with checked_traffic(admin.status().replicas[0].address, scores) as traffic:
-                admin.forget("user", [str(DELETED_USER)])
-                admin.add_model(challenger.source, 0.5, new_columns=False)
-                until(lambda: is_ready(admin, "challenger"))
-                assert set(traffic.next(100)) == {"champion", "challenger"}
-                admin.promote("challenger", max_behind_s=1e12)
-                assert set(traffic.next(40)) == {"challenger"}
+    with served_job(cluster, champion.file) as admin:
+        until(lambda: [replica.ready for replica in admin.status().replicas] == [True])
+        with checked_traffic(admin.status().replicas[0].address, scores) as traffic:
+            admin.forget("user", [str(DELETED_USER)])
+            admin.add_model(challenger.source, 0.5, new_columns=False)
+            until(lambda: is_ready(admin, "challenger"))
+            assert set(traffic.next(100)) == {"champion", "challenger"}
+            admin.promote("challenger", max_behind_s=1e12)
+            assert set(traffic.next(40)) == {"challenger"}
 
         address = restart_replica()
         with checked_traffic(address, scores) as traffic:
@@ -81,4 +69,3 @@ def test_a_challenger_is_promoted_and_restored(cluster, tmp_path):
         with PredictClient(address, timeout_s=DEADLINE_S) as client:
             for name, trained in scores.items():
                 assert_user_is_deleted(client, name, trained)
-        run.finish()
