@@ -3,7 +3,7 @@
     python -m benchmarks.interfaces [--quick] [--json FILE]      needs the torch extra
 
 The job is a DeepFM with four labels and slices by country, on two serving processes. The small input has 5,000
-records, 500 users and items, 3 countries, and 10 IDs per call. The large one has 2 million records, a million users
+records, 500 users and items, 3 countries, and 10 IDs per call. The large one has 300,000 records, a million users
 and items, 5,000 countries, and 5,000 IDs per call. Each run draws a new log.
 
 The results are elapsed times. A command includes the start of its process, and gRPC and HTTP send a prepared request.
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from benchmarks.harness import Figures
 
 SMALL = Size(records=5_000, ids=500, countries=3, per_call=10)
-LARGE = Size(records=2_000_000, ids=1_000_000, countries=5_000, per_call=5_000)
+LARGE = Size(records=300_000, ids=1_000_000, countries=5_000, per_call=5_000)
 
 
 def time_operations(folder: Path, size: Size, rng: np.random.Generator) -> Iterator[Timing]:

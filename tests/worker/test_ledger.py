@@ -267,4 +267,5 @@ def test_groups_do_not_depend_on_how_often_they_are_read(values: int) -> None:
             ledger.record_outcome(sliced, learned)
         assert often.metrics.totals().examples == batch.records.end
 
-    assert seldom.metrics.to_dict()["groups"] == often.metrics.to_dict()["groups"]
+    for part in "groups", "recent":
+        assert seldom.metrics.to_dict()[part] == often.metrics.to_dict()[part]

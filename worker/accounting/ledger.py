@@ -31,17 +31,16 @@ import numpy as np
 from trilith.base.reasons import Reason, ReasonCode, reason_code
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.events import UNUSED_ENTRIES
-from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.record_kinds import Kind
 from trilith.ps.stream import max_positions
+from trilith.worker.accounting.metrics_buffer import MetricsBuffer
 from trilith.worker.accounting.outcomes import count_outcomes, record_quarantined
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
-from trilith.worker.metrics.groups import concatenate_groups, encode_group_keys
 from trilith.worker.metrics.heads import metrics_of_each_label
 from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.trained_files import TrainedFiles
@@ -49,16 +48,14 @@ from trilith.worker.stream.trained_files import TrainedFiles
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    import pyarrow as pa
-
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64
+    from trilith.ingest.arrow import ArrowArray
     from trilith.model.batch import Batch
     from trilith.ps.stream import Positions, Spans
     from trilith.worker.accounting.quarantine import Quarantine
     from trilith.worker.accounting.recent_batches import RecentBatches
     from trilith.worker.guard.observer import StreamObserver
     from trilith.worker.learning.frozen_model import FrozenModel
-    from trilith.worker.metrics.groups import EncodedKeys, GroupKeys
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.recent_records import RecentQuarantine
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -75,11 +72,6 @@ SPOILER = Reason(
     "its numbers are too large for this model, and would spoil the gradient of its batch",
     ReasonCode.GRADIENT,
 )
-
-# Predictions are buffered and scored this many at a time, for speed (benchmarks.train, lr_default_batch_vs_vw).
-_SCORED_TOGETHER = 8_192
-# A closed loop's records are buffered in the same way for the earnings metrics.
-_LOOP_RECORDS_TOGETHER = 4 * _SCORED_TOGETHER
 
 
 class _Predictions(NamedTuple):
@@ -108,32 +100,6 @@ class _Predictions(NamedTuple):
 
     def select(self, rows: I64) -> _Predictions:
         return _Predictions(self.at_training[rows], self.unshrunk[rows], self.scored[rows])
-
-
-class _Unscored(NamedTuple):
-    """One batch's buffered arguments for ProgressiveMetrics.update()."""
-
-    probabilities: F32
-    labels: F32
-    event_ts_us: I64
-    slates: I64
-    weights: F32 | None
-    shown: U64 | None
-    groups: Mapping[str, EncodedKeys]
-    users: U64 | None
-
-
-class _UnscoredServed(NamedTuple):
-    """One batch's buffered arguments for ProgressiveMetrics.record_served()."""
-
-    served: F32
-    at_training: F32
-    labels: F32
-    event_ts_us: I64
-    weights: F32 | None
-    slates: I64
-    groups: Mapping[str, EncodedKeys]
-    users: U64 | None
 
 
 class Ledger:
@@ -167,13 +133,7 @@ class Ledger:
         observer: StreamObserver | None = None,
     ) -> None:
         self._metrics = metrics
-        # These buffers are flushed into `_metrics` when they are full, and whenever `metrics` is read.
-        self._unscored: list[_Unscored] = []
-        self._unscored_served: list[_UnscoredServed] = []
-        self._hashes: list[tuple[U64, F32]] = []  # the hashes of the rows, and their labels
-        # A closed loop's records that the earnings metrics have not seen yet.
-        self._uncounted: list[pa.RecordBatch] = []
-        self._uncounted_rows = 0
+        self._buffer = MetricsBuffer(metrics)
 
         self.quarantine = quarantine
         self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
@@ -201,8 +161,7 @@ class Ledger:
     @property
     def metrics(self) -> ProgressiveMetrics:
         """The metrics of all recorded batches."""
-        self._flush_predictions()
-        self._flush_loop_traffic()
+        self._buffer.flush()
         return self._metrics
 
     def record_outcome(self, prepared: PreparedBatch, learned: BatchResult) -> int:
@@ -309,11 +268,11 @@ class Ledger:
         has_learned = self.examples + self.counters.catalog_updates > 0
         self._usability.check(has_ended=has_ended, has_learned=has_learned)
 
-    def group_keys(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
+    def group_keys(self, records: MicroBatch) -> Mapping[str, ArrowArray]:
         """Return the columns that metrics are grouped by. Raises MetricsError if a column is missing."""
         names = self._metrics.spec.columns
         if not names:
-            return None
+            return {}
         known = records.columns.schema.names
         for name in names:
             if name not in known:
@@ -324,7 +283,7 @@ class Ledger:
         return {name: records.columns.column(name) for name in names}
 
     def _record_batch(
-        self, prepared: PreparedBatch, learned: BatchResult, groups: Mapping[str, GroupKeys] | None
+        self, prepared: PreparedBatch, learned: BatchResult, groups: Mapping[str, ArrowArray]
     ) -> int:
         """Count a batch's records, score its predictions, and return the number of examples trained on."""
         records = prepared.records
@@ -396,7 +355,7 @@ class Ledger:
         batch: Batch,
         labels: F32,
         predictions: _Predictions,
-        groups: Mapping[str, GroupKeys] | None,
+        groups: Mapping[str, ArrowArray],
     ) -> None:
         """Pass a batch of the first pass to the metrics and the guard.
 
@@ -436,7 +395,7 @@ class Ledger:
         batch: Batch,
         labels: F32,
         predictions: _Predictions,
-        groups: Mapping[str, GroupKeys] | None,
+        groups: Mapping[str, ArrowArray],
     ) -> None:
         """Add examples that are new to the model to the metrics. See _score_batch() for the arguments."""
         if self._metrics.retrieval is not None and learned.retrieval is not None:
@@ -457,7 +416,14 @@ class Ledger:
             groups = self.group_keys(records)
             predictions = predictions.select(rows)
 
-        self._record_predictions(predictions, batch, labels, groups, records.slate_starts)
+        self._buffer.add_predictions(
+            batch,
+            labels,
+            records.slate_starts,
+            groups,
+            scored=predictions.scored,
+            at_training=predictions.at_training,
+        )
         # The frozen model predicts now, so compare it with the live model's current predictions. The served
         # predictions are older.
         self._score_frozen_model(batch, labels, predictions.at_training)
@@ -494,25 +460,9 @@ class Ledger:
 
     def _buffer_loop_traffic(self, raw: MicroBatch) -> None:
         """Buffer a closed loop's records for the earnings metrics, except those that were already counted."""
-        from trilith.worker.metrics.earnings import loop_traffic_columns
-
         if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
             raw = raw.select_rows(raw.rows_from_offsets(self.positions))
-
-        wanted = {COUNTER, *loop_traffic_columns(self._metrics.spec.loop)}
-        names = [name for name in raw.columns.schema.names if name in wanted]
-        if names and raw.columns.num_rows:
-            self._uncounted.append(raw.columns.select(names))
-            self._uncounted_rows += raw.columns.num_rows
-        if self._uncounted_rows >= _LOOP_RECORDS_TOGETHER:
-            self._flush_loop_traffic()
-
-    def _flush_loop_traffic(self) -> None:
-        batches = self._uncounted
-        self._uncounted = []
-        self._uncounted_rows = 0
-        if batches and self._metrics.earnings is not None:
-            self._metrics.earnings.update(batches)
+        self._buffer.add_loop_records(raw.columns)
 
     def _record_impressions(self, batch: Batch, clicks: F32, predictions: F32) -> None:
         """Pass all of a feed's impressions to the guard, and count those that the click model could not predict."""
@@ -538,98 +488,6 @@ class Ledger:
             zeros = np.zeros(events.size, np.float32)
             events = replace(events, labels=zeros, weights=None)
             self._observer.observe(events, zeros, gradients=None)
-
-    def _record_predictions(
-        self,
-        predictions: _Predictions,
-        batch: Batch,
-        labels: F32,
-        groups: Mapping[str, GroupKeys] | None,
-        slates: I64,
-    ) -> None:
-        """Add predictions to the metrics. Small batches are buffered, which gives the same sums."""
-        weights = batch.example_counts(labels)
-        times_us = batch.event_ts_us
-        spec = self._metrics.spec
-        users = None if spec.user is None else batch.columns[spec.user].fids
-        # All labels share one encoding of the columns.
-        encoded = {name: encode_group_keys(keys) for name, keys in (groups or {}).items()}
-        if batch.served is not None:
-            sliced = {name: encoded[name] for name in spec.group_by}
-            self._unscored_served.append(
-                _UnscoredServed(
-                    batch.served,
-                    predictions.at_training,
-                    labels,
-                    times_us,
-                    weights,
-                    slates,
-                    sliced,
-                    users,
-                )
-            )
-
-        scored = predictions.scored
-        shown = None if spec.shown is None else batch.columns[spec.shown].fids
-        if all(metrics.tracks(encoded) for metrics in metrics_of_each_label(self._metrics)):
-            self._unscored.append(
-                _Unscored(scored, labels, times_us, slates, weights, shown, encoded, users)
-            )
-        else:
-            # The choice of the frequent values must not depend on when the buffer is flushed, so score this at once.
-            self._flush_unscored()
-            self._metrics.update(scored, labels, times_us, encoded, slates, weights, shown, users)
-
-        if batch.hashes is not None:
-            self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
-        # Estimate the buffered examples as if all batches had this size.
-        buffered = max(len(self._unscored), len(self._unscored_served), len(self._hashes))
-        if buffered * batch.size >= _SCORED_TOGETHER:
-            self._flush_predictions()
-
-    def _flush_predictions(self) -> None:
-        hashes = self._hashes
-        self._hashes = []
-        if hashes:
-            self._metrics.repeats.add(*map(np.concatenate, zip(*hashes, strict=True)))
-
-        pending = self._unscored_served
-        self._unscored_served = []
-        if pending:
-            served, at_training, labels, event_ts_us, weights, slates, groups, users = zip(
-                *pending, strict=True
-            )
-            self._metrics.record_served(
-                np.concatenate(served),
-                np.concatenate(at_training),
-                np.concatenate(labels),
-                np.concatenate(event_ts_us),
-                None if weights[0] is None else np.concatenate(weights),
-                np.concatenate(slates),
-                concatenate_groups(groups),
-                None if users[0] is None else np.concatenate(users),
-            )
-
-        self._flush_unscored()
-
-    def _flush_unscored(self) -> None:
-        unscored = self._unscored
-        self._unscored = []
-        if unscored:
-            probabilities, labels, event_ts_us, slates, weights, shown, groups, users = zip(
-                *unscored, strict=True
-            )
-            self._metrics.update(
-                np.concatenate(probabilities),
-                np.concatenate(labels),
-                np.concatenate(event_ts_us),
-                groups=concatenate_groups(groups),
-                records=np.concatenate(slates),
-                # Either all batches of a job have weights or none does.
-                weights=None if weights[0] is None else np.concatenate(weights),
-                shown=None if shown[0] is None else np.concatenate(shown),
-                users=None if users[0] is None else np.concatenate(users),
-            )
 
     def _score_frozen_model(self, batch: Batch, labels: F32, live: F32) -> None:
         """Score a sample of the batch with the frozen comparison model too, if there is one."""
@@ -669,7 +527,7 @@ class Ledger:
             # Score the previous check's predictions for this batch first, and then those of a check that starts here.
             score()
             if prepared.frozen:  # a new check discards the previous check's unscored predictions
-                self._flush_predictions()
+                self._buffer.flush_predictions()
                 sums.constant = metrics.running.mean_label()
                 sums.pending = {key: values[head] for key, values in prepared.frozen.items()}
                 score()

@@ -1,1 +1,1 @@
-"""Numba kernels for training metrics: losses, ranking and the popularity baseline."""
+"""Numba kernels for training metrics: losses, ranking, frequent values and the popularity baseline."""

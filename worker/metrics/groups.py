@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -20,6 +22,7 @@ from trilith.model.columns.arrow import (
 from trilith.model.columns.values import as_strings
 from trilith.model.fids import text_identities
 from trilith.worker.errors import MetricsError
+from trilith.worker.kernels.frequent import track_frequent_values
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.sums import ScoreSums, pack_counts, unpack_counts
 
@@ -77,14 +80,9 @@ class GroupedSums:
     def update(
         self, keys: EncodedKeys, logits: F64, labels: Bool | F64, weights: I64 | None = None
     ) -> None:
-        """Add examples. See ScoreSums.add for the arrays."""
-        rows = self._assign_rows(keys.names, np.bincount(keys.codes, minlength=len(keys.names)))
-        self._sums.add(logits, labels, rows[keys.codes], weights)
-
-    def tracks(self, keys: EncodedKeys) -> bool:
-        """Return whether the values of all these examples have rows, so that adding them displaces no value."""
-        has_row = np.array([name in self._rows for name in keys.names], np.bool_)
-        return bool(has_row[keys.codes].all())
+        """Add examples. The result does not depend on their batching. See ScoreSums.add for the arrays."""
+        rows = self._track(keys)
+        self._sums.add(logits, labels, rows, weights)
 
     def summaries(self) -> dict[str, MetricSummary]:
         """Return the metrics by value, most frequent first and OTHER last."""
@@ -103,7 +101,7 @@ class GroupedSums:
         return summaries
 
     def merge(self, other: GroupedSums) -> None:
-        into = self._assign_rows(other._names, other._credits, admits_all=True)
+        into = self._merge_credits(other._names, other._credits)
         self._sums.add_rows(other._sums, np.arange(len(into)), into)
 
     def to_dict(self) -> dict[str, Any]:
@@ -137,41 +135,64 @@ class GroupedSums:
         self._keep_rows(np.flatnonzero(is_kept))
         return True
 
-    def sort_rows(self) -> None:
-        """Order the rows by value, so that to_dict() does not show in which batches the values arrived."""
-        rows = [0, *sorted(range(1, len(self._names)), key=self._names.__getitem__)]
-        if rows != sorted(rows):
-            self._keep_rows(np.array(rows, np.int64))
+    def _track(self, keys: EncodedKeys) -> I64:
+        """Credit the examples' values one by one, and return each example's row, which is 0 for OTHER."""
+        # A tracked value is numbered by its row. The new values follow the last possible row.
+        row_count = 2 * self.capacity + 1
+        new: dict[str, int] = {}
+        numbers = [
+            self._rows[name] if name in self._rows else row_count + new.setdefault(name, len(new))
+            for name in keys.names
+        ]
+        values: I64 = np.array(numbers, np.int64)[keys.codes]
+        if values.max(initial=0) < row_count:  # the usual case
+            np.add.at(self._credits, values, 1)
+            return values
 
-    def _assign_rows(self, names: list[str], counts: I64, *, admits_all: bool = False) -> I64:
-        """Credit each value with its count, and return its row. A value that gets no row of its own has row 0.
+        used = len(self._names)
+        credit = np.pad(self._credits, (0, row_count - used))
+        examples = np.pad(self._examples(), (0, row_count - used))
+        holder = np.arange(row_count)
+        row_of = np.append(holder, np.full(len(new), -1))
+        since = np.full(row_count, -1)
+        now_used = track_frequent_values(values, used, credit, examples, row_of, holder, since)
 
-        admits_all: Whether a value with a count of 0 may take a free row.
-        """
+        self._pool_rows(np.flatnonzero(since[:used] >= 0))
+        new_names = [*new]
+        self._set_names(
+            [
+                self._names[value] if value < row_count else new_names[value - row_count]
+                for value in holder[:now_used].tolist()
+            ]
+        )
+        self._grow()
+        self._credits = credit[:now_used]
+
+        # The examples that came before a value got its present row count in OTHER.
+        rows: I64 = row_of[values]
+        is_other = (rows < 0) | (np.arange(len(rows)) < since[rows])
+        rows[is_other] = 0
+        return rows
+
+    def _merge_credits(self, names: list[str], credit: I64) -> I64:
+        """Add the credits of distinct values, and return their rows. A value that gets no row of its own has row 0."""
         rows = np.array([self._rows.get(name, -1) for name in names], np.int64)
-        is_new = rows < 0
-        rows[is_new] = 0
-        np.add.at(self._credits, rows, counts)
-
-        # The new values by descending count.
-        new = np.flatnonzero(is_new if admits_all else is_new & (counts > 0))
-        if not len(new):
-            return rows
-        new = new[np.argsort(-counts[new], kind="stable")]
+        new = np.flatnonzero(rows < 0)
+        new = new[np.argsort(-credit[new], kind="stable")]
 
         free = 2 * self.capacity + 1 - len(self._names)
-        for index in new[:free].tolist():
-            rows[index] = self._rows.setdefault(names[index], len(self._names))
-            if rows[index] == len(self._names):  # null and the text "(none)" have the same name
-                self._names.append(names[index])
+        admitted = new[:free]
+        rows[admitted] = len(self._names) + np.arange(len(admitted))
+        rows[new[free:]] = 0
+        self._set_names([*self._names, *(names[index] for index in admitted)])
         self._grow()
-        np.add.at(self._credits, rows[new[:free]], counts[new[:free]])
+        np.add.at(self._credits, rows, credit)
 
         # At most `capacity` of the values without a row can win one, and the next one sets the deduction.
         waiting = new[free : free + self.capacity + 1]
         if len(waiting):
             evicted = self._replace_rare_values(
-                [names[index] for index in waiting], counts[waiting]
+                [names[index] for index in waiting], credit[waiting]
             )
             rows[np.isin(rows, evicted)] = 0
             rows[waiting[: len(evicted)]] = evicted
@@ -260,6 +281,17 @@ def concatenate_groups(batches: Sequence[Mapping[str, EncodedKeys]]) -> dict[str
             parts.append(np.array(recoded, np.int64)[codes])
         joined[column] = EncodedKeys([*indices], np.concatenate(parts))
     return joined
+
+
+def encode_groups(batches: Sequence[Mapping[str, ArrowArray]]) -> dict[str, EncodedKeys]:
+    """Join and encode the columns of one or more batches. That is faster than encoding each batch."""
+    encoded: dict[str, EncodedKeys] = {}
+    for column in batches[0]:
+        arrays = [to_simplest_type(batch[column]) for batch in batches]
+        # A column's type can change between batches.
+        runs = [pa.concat_arrays([*run]) for _, run in groupby(arrays, key=attrgetter("type"))]
+        encoded |= concatenate_groups([{column: encode_group_keys(run)} for run in runs])
+    return encoded
 
 
 def encode_group_keys(keys: GroupKeys) -> EncodedKeys:

@@ -219,13 +219,6 @@ class ProgressiveMetrics:
             return []
         return self._windows.update(logits, targets, event_ts_us, units)
 
-    def tracks(self, groups: Mapping[str, EncodedKeys]) -> bool:
-        """Return whether each of these columns is in `group_by`, and has a group for the value of every example."""
-        return all(
-            name in self._groups and self._groups[name].tracks(keys)
-            for name, keys in groups.items()
-        )
-
     def _encode_columns(self, groups: Mapping[str, GroupKeys] | None) -> dict[str, EncodedKeys]:
         encoded = {}
         for name in self.spec.columns:

@@ -71,8 +71,6 @@ class PeriodSums:
         return any(changes)
 
     def to_dict(self) -> dict[str, Any]:
-        for sums in self.groups.values():
-            sums.sort_rows()
         return {
             "latest_us": self.latest_us,
             "overall": self.overall.to_dict(),

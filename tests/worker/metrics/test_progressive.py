@@ -143,7 +143,8 @@ def test_frequent_group_values_get_own_metrics_and_the_rest_are_pooled() -> None
         metrics.update(p, y, np.zeros(n, np.int64), {"g": keys})
     found = metrics.groups("g")
     assert list(found) == ["star", "big", "mid", "(other)"]
-    assert found["star"].examples == late_star
+    # The first example of "star" finds the table full, and counts in "(other)".
+    assert found["star"].examples == late_star - 1
     assert found["big"].examples == 400
     assert sum(s.examples for s in found.values()) == metrics.totals().examples
     assert sum(s.positives for s in found.values()) == metrics.totals().positives
