@@ -288,10 +288,21 @@ def encode_groups(batches: Sequence[Mapping[str, ArrowArray]]) -> dict[str, Enco
     encoded: dict[str, EncodedKeys] = {}
     for column in batches[0]:
         arrays = [to_simplest_type(batch[column]) for batch in batches]
-        # A column's type can change between batches.
-        runs = [pa.concat_arrays([*run]) for _, run in groupby(arrays, key=attrgetter("type"))]
+        runs = _concatenate_runs(arrays)
         encoded |= concatenate_groups([{column: encode_group_keys(run)} for run in runs])
     return encoded
+
+
+def _concatenate_runs(arrays: Sequence[ArrowArray]) -> list[ArrowArray]:
+    """Concatenate consecutive arrays of the same flat type. A column's type can change between batches."""
+    runs: list[ArrowArray] = []
+    for kind, run in groupby(arrays, key=attrgetter("type")):
+        if pa.types.is_nested(kind):
+            # Lists and structs can contain dictionaries, which Arrow cannot always combine.
+            runs.extend(run)
+        else:
+            runs.append(pa.concat_arrays([*run]))
+    return runs
 
 
 def encode_group_keys(keys: GroupKeys) -> EncodedKeys:

@@ -82,3 +82,14 @@ def test_batches_of_different_types_are_joined():
     ]
     names, codes = encode_groups([{"g": array} for array in arrays])["g"]
     assert [names[code] for code in codes] == ["1", "2", "2", NONE, "2", "de", NONE, "de|at"]
+
+
+def test_lists_with_different_dictionaries_are_joined():
+    def tag_lists(tags):
+        # The indices of one batch fit into a byte, but those of two batches do not.
+        values = pa.DictionaryArray.from_arrays(pa.array(range(len(tags)), pa.int8()), tags)
+        return pa.ListArray.from_arrays(range(len(tags) + 1), values)
+
+    tags = [f"tag-{number}" for number in range(200)]
+    names, codes = encode_groups([{"g": tag_lists(tags[:100])}, {"g": tag_lists(tags[100:])}])["g"]
+    assert [names[code] for code in codes] == tags
