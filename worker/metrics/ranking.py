@@ -128,11 +128,13 @@ class _Sums(NamedTuple):
 
 
 def impression_keys(names: Sequence[str], codes: I64) -> U64:
-    """Hash the impression column's values into uint64 keys. Example i has the value names[codes[i]]."""
+    """Hash the impression column's values into uint64 keys. Example i has the value names[codes[i]].
+
+    A missing value, which has the name NONE, gets the key NO_IMPRESSION.
+    """
     hashes = [xxh3_64_intdigest(name.encode("utf-8", "surrogatepass")) for name in names]
     keys = np.array(hashes, np.uint64)
-    if names and names[-1] == NONE:  # encode_group_keys() gives nulls the last name
-        keys[-1] = NO_IMPRESSION
+    keys[[index for index, name in enumerate(names) if name == NONE]] = NO_IMPRESSION
     return keys[codes]
 
 

@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.worker.metrics.groups import NONE, OTHER, GroupedSums, encode_group_keys, encode_groups
+from trilith.worker.metrics.ranking import NO_IMPRESSION, impression_keys
 
 
 def plain_groups(values, capacity):
@@ -93,3 +94,9 @@ def test_lists_with_different_dictionaries_are_joined():
     tags = [f"tag-{number}" for number in range(200)]
     names, codes = encode_groups([{"g": tag_lists(tags[:100])}, {"g": tag_lists(tags[100:])}])["g"]
     assert [names[code] for code in codes] == tags
+
+
+def test_missing_slate_ids_form_no_slate():
+    ids = pa.array([float("nan"), 7.0, None, 8.0, None])
+    keys = impression_keys(*encode_groups([{"slate": ids}])["slate"])
+    assert (keys == NO_IMPRESSION).tolist() == [True, False, True, False, True]
