@@ -148,10 +148,11 @@ def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
     heartbeats = []
     for replica in job.members.replica_heartbeats():
         why = absent.get(f"replica-{replica.replica}")
-        status = replica.status
-        if why is not None:
-            status = replace(status, ready=False, last_error=f"down: {why}")
-        heartbeats.append(replace(replica, status=status))
+        if why is None:
+            heartbeats.append(replica)
+        else:
+            status = replace(replica.status, ready=False, last_error=f"down: {why}")
+            heartbeats.append(replace(replica, status=status))
     return heartbeats
 
 
