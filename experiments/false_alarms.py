@@ -1,4 +1,4 @@
-"""Replay real logs as live streams, and measure the log loss that the guard's false alarms cost.
+"""Replay real logs as live streams, and measure the loss that the guard's false alarms cost.
 
 The replay uses the workers' observer, the guard and its rollback decision with their default settings, on the clock of
 the log. It replaces only the coordinator: a checkpoint is taken at the end of each window, and no operator responds.
@@ -15,8 +15,8 @@ import numpy as np
 from experiments.finding import Finding, Table
 from experiments.online_model import OnlineModel
 from experiments.plots import panels
-from experiments.streams import DAY_S, TIME, feature_columns, log_loss
-from experiments.timed_logs import LOGS, TimedLog
+from experiments.streams import DAY_S, LABEL, TIME, feature_columns, log_loss
+from experiments.timed_logs import LOGS, NUMERIC_LOGS, TimedLog
 from trilith.base.machine import available_cpus
 from trilith.model.assembly.assemble import select_rows
 from trilith.worker.guard.guard import Guard
@@ -51,7 +51,7 @@ class Outcome(NamedTuple):
 
     @property
     def cost(self) -> float:
-        """The relative rise of the log loss."""
+        """The relative rise of the loss."""
         return self.guarded_loss / self.unguarded_loss - 1
 
 
@@ -69,7 +69,8 @@ def _new_model(log: TimedLog) -> OnlineModel:
         {"name": name, "kind": "numeric" if name in log.numbers else "categorical"}
         for name in feature_columns(log.records)
     ]
-    return OnlineModel(features=features, model={"kind": "fm"}, label={"column": "label"})
+    label = {"column": LABEL, "loss": log.loss}
+    return OnlineModel(features=features, model={"kind": "fm"}, label=label)
 
 
 def _train(model: OnlineModel, log: TimedLog, begin: int, end: int) -> F32:
@@ -201,6 +202,14 @@ def _busiest_days(log: TimedLog, days: int) -> TimedLog:
     return log._replace(records=log.records.slice(begin, ends[begin] - begin))
 
 
+def _mean_loss(predictions: F32, log: TimedLog) -> float:
+    """Return the log loss, or the mean squared error if the label is numeric."""
+    if log.loss == "logistic":
+        return log_loss(predictions, log.records)
+    errors = predictions.astype(np.float64) - log.records[LABEL].to_numpy()
+    return float(np.mean(errors**2))
+
+
 def measure(log: TimedLog) -> Outcome:
     """Replay a log with and without the guard."""
     unguarded = _train(_new_model(log), log, 0, len(log.records))
@@ -211,13 +220,13 @@ def measure(log: TimedLog) -> Outcome:
         holds=replay.holds,
         held=float(replay.is_held.mean()),
         skipped=float(replay.is_skipped.mean()),
-        unguarded_loss=log_loss(unguarded, log.records),
-        guarded_loss=log_loss(replay.served, log.records),
+        unguarded_loss=_mean_loss(unguarded, log),
+        guarded_loss=_mean_loss(replay.served, log),
     )
 
 
 def _measure_named(name: str, days: int) -> Outcome:
-    return measure(_busiest_days(LOGS[name](), days))
+    return measure(_busiest_days((LOGS | NUMERIC_LOGS)[name](), days))
 
 
 def _pooled(outcomes: list[Outcome]) -> Outcome:
@@ -227,16 +236,8 @@ def _pooled(outcomes: list[Outcome]) -> Outcome:
     return Outcome(int(records.sum()), int(holds.sum()), *means.tolist())
 
 
-def find(effort: Effort) -> Finding:
-    """Replay every log. Years of mostly empty windows are slow, so a long log is cut to its busiest days."""
-    days = effort.of(2, 180, 36_500)
-    with ProcessPoolExecutor(available_cpus()) as pool:
-        results = pool.map(partial(_measure_named, days=days), LOGS)
-        outcomes = dict(zip(LOGS, results, strict=True))
-
-    outcomes["All logs"] = _pooled(list(outcomes.values()))
-
-    headings = ["Log", "Records", "Holds", "Held", "Skipped", "Log loss without a guard", "Change"]
+def _table(outcomes: dict[str, Outcome], loss: str) -> Table:
+    headings = ["Log", "Records", "Holds", "Held", "Skipped", f"{loss} without a guard", "Change"]
     rows = [
         [
             name,
@@ -249,8 +250,18 @@ def find(effort: Effort) -> Finding:
         ]
         for name, outcome in outcomes.items()
     ]
+    return Table(headings, rows)
+
+
+def find(effort: Effort) -> Finding:
+    """Replay every log. Years of mostly empty windows are slow, so a long log is cut to its busiest days."""
+    replay = partial(_measure_named, days=effort.of(2, 180, 36_500))
+    with ProcessPoolExecutor(available_cpus()) as pool:
+        binary = dict(zip(LOGS, pool.map(replay, LOGS), strict=True))
+        numeric = dict(zip(NUMERIC_LOGS, pool.map(replay, NUMERIC_LOGS), strict=True))
+    binary["All logs"] = _pooled(list(binary.values()))
 
     figure, [axes] = panels(["Cost of false alarms"], "change of the log loss, %", height=5.5)
-    axes.barh(list(outcomes), [100 * outcome.cost for outcome in outcomes.values()])
+    axes.barh(list(binary), [100 * outcome.cost for outcome in binary.values()])
     axes.invert_yaxis()
-    return Finding([Table(headings, rows)], figure, over="")
+    return Finding([_table(binary, "Log loss"), _table(numeric, "Squared error")], figure, over="")

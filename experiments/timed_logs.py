@@ -12,6 +12,7 @@ import pyarrow.parquet as pq
 from pyarrow import csv
 
 from benchmarks import click_sets
+from benchmarks.labels import ratings
 from experiments import delayed
 from experiments.streams import LABEL, TIME, data_file, movielens_100k_ratings, one_batch
 
@@ -24,10 +25,14 @@ _POOL_EVENTS = 20_000
 
 
 class TimedLog(NamedTuple):
-    """Records with the columns LABEL and TIME. The other columns are IDs, except for `numbers`."""
+    """Records with the columns LABEL and TIME. The other columns are IDs, except for `numbers`.
+
+    loss: The label's loss function in a job file.
+    """
 
     records: pa.RecordBatch
     numbers: Sequence[str] = ()
+    loss: str = "logistic"
 
 
 def _timed_log(
@@ -36,6 +41,12 @@ def _timed_log(
     table = features.append_column(LABEL, pa.array(np.asarray(labels, np.int8)))
     table = table.append_column(TIME, pa.array(np.asarray(times_us, np.int64)))
     return TimedLog(one_batch(table.sort_by(TIME)), numbers)
+
+
+def _numeric_log(features: pa.Table, labels: Any, times_us: Any, loss: str) -> TimedLog:
+    table = features.append_column(LABEL, pa.array(np.asarray(labels, np.float32)))
+    table = table.append_column(TIME, pa.array(np.asarray(times_us, np.int64)))
+    return TimedLog(one_batch(table.sort_by(TIME)), loss=loss)
 
 
 def _microseconds(times: Any) -> Any:
@@ -114,13 +125,42 @@ def _ebnerd(file: str) -> TimedLog:
     return _timed_log(features.append_column("article", articles), labels, times_us)
 
 
-def _kuairand() -> TimedLog:
+def _kuairand_views(label: str) -> tuple[pa.Table, Any, Any]:
+    """Return the features, a label and the event times of KuaiRand's views."""
     ids = ["user_id", "video_id", "author_id", "tab"]
     table = pa.concat_tables(
-        pq.read_table(data_file(f"kuairand/{part}.parquet"), columns=[*ids, "is_click", "time_ms"])
+        pq.read_table(data_file(f"kuairand/{part}.parquet"), columns=[*ids, label, "time_ms"])
         for part in ("val", "test")
     )
-    return _timed_log(table.select(ids), table["is_click"], table["time_ms"].to_numpy() * 1000)
+    return table.select(ids), table[label].to_numpy(), table["time_ms"].to_numpy() * 1000
+
+
+def _kuairand() -> TimedLog:
+    return _timed_log(*_kuairand_views("is_click"))
+
+
+def _kuairand_seconds(column: str, loss: str) -> TimedLog:
+    features, milliseconds, times_us = _kuairand_views(column)
+    return _numeric_log(features, milliseconds / 1000, times_us, loss)
+
+
+def _ebnerd_reading_times(file: str) -> TimedLog:
+    table = pq.read_table(data_file(file))
+    features = table.select(["user_id", "device_type", "article_id"])
+    times_us = _microseconds(table["impression_time"])
+    return _numeric_log(features, table["read_time"], times_us, "poisson")
+
+
+def _movielens_100k_stars() -> TimedLog:
+    table = pa.Table.from_batches([movielens_100k_ratings()])
+    return _numeric_log(table.select(["user", "movie"]), table[LABEL], table[TIME], "squared")
+
+
+def _movielens_1m_stars() -> TimedLog:
+    data_file("movielens-1m-half")
+    table = ratings().table
+    times_us = table["time"].to_numpy() * _US_PER_S
+    return _numeric_log(table.select(["user", "movie"]), table["label"], times_us, "squared")
 
 
 def _talkingdata() -> TimedLog:
@@ -161,4 +201,14 @@ LOGS: dict[str, Callable[[], TimedLog]] = {
     "Flights": partial(_late_labels, "flights"),
     "No-shows": partial(_late_labels, "noshows"),
     "Bank Marketing": partial(_late_labels, "bank"),
+}
+NUMERIC_LOGS: dict[str, Callable[[], TimedLog]] = {
+    "KuaiRand, watch time": partial(_kuairand_seconds, "play_time_ms", "weighted_logistic"),
+    "KuaiRand, time in comments": partial(_kuairand_seconds, "comment_stay_time", "squared"),
+    "EB-NeRD, reading time": partial(_ebnerd_reading_times, "ebnerd/behaviors.parquet"),
+    "EB-NeRD, reading time, second week": partial(
+        _ebnerd_reading_times, "later/ebnerd/validation/behaviors.parquet"
+    ),
+    "MovieLens 100K, stars": _movielens_100k_stars,
+    "MovieLens 1M, stars": _movielens_1m_stars,
 }
