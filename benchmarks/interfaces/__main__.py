@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import secrets
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -116,9 +117,12 @@ def _step_s(folder: Path, items: list[int]) -> float:
 
 def measure(size: Size, name: str) -> Figures:
     """Return the milliseconds of each operation and interface on a new input of this size."""
+    seed = secrets.randbits(32)
+    notify(f"{name}: seed {seed}")
+
     figures = {}
     with TemporaryDirectory(prefix="trilith-interfaces-") as folder:
-        for timing in time_operations(Path(folder), size, np.random.default_rng()):
+        for timing in time_operations(Path(folder), size, np.random.default_rng(seed)):
             notify(f"{name}: {timing.operation}, {timing.interface}: {timing.seconds:.4g} s")
             operation = timing.operation.replace(" ", "_")
             figures[f"{name}_{operation}_{timing.interface}_ms"] = 1_000 * timing.seconds
