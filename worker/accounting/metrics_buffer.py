@@ -96,7 +96,8 @@ class MetricsBuffer:
                 _Unscored(scored, labels, times_us, slates, weights, shown, groups, users)
             )
         else:
-            # Such slates end only between two updates, which must not depend on when the buffer is flushed.
+            # The slates of a slate column are closed at the end of an update. If their batches were buffered, the
+            # ranking metrics would depend on when the buffer is flushed.
             encoded = encode_groups([groups])
             self._metrics.update(scored, labels, times_us, encoded, slates, weights, shown, users)
 

@@ -168,7 +168,7 @@ class GroupedSums:
         self._grow()
         self._credits = credit[:now_used]
 
-        # The examples that came before a value got its present row count in OTHER.
+        # An example belongs to OTHER if its value has no row, or got its present row only later.
         rows: I64 = row_of[values]
         is_other = (rows < 0) | (np.arange(len(rows)) < since[rows])
         rows[is_other] = 0
