@@ -6,6 +6,7 @@ import itertools
 import json
 import sys
 import threading
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -45,6 +46,8 @@ LONGEST_WAIT = 60_000
 # Positions of the first partition, from where a rollback goes back to, that it leaves out.
 SKIPPED = 160
 PARTITION = "part-0.jsonl"
+# By default, only a large model with few changes reaches these steps. Any other is compacted into base snapshots.
+MERGING_STEPS = ("compaction.merge_blocks", "compaction.use_blocks")
 
 
 def train(
@@ -60,8 +63,8 @@ def train(
     if crash_at is not None:
         die_at(*crash_at)
     plan = resolve_plan(load_job(Path(job_file)))
-    prune_often = partial(MaintenancePolicy, prune_checkpoints=PRUNE_EVERY)
-    checkpoint_store.MaintenancePolicy = prune_often  # type: ignore[assignment,misc]
+    merges_blocks = crash_at is not None and crash_at[0] in MERGING_STEPS
+    checkpoint_store.MaintenancePolicy = partial(_maintenance_policy, merges_blocks=merges_blocks)
     learning, operated = threading.Event(), threading.Event()
     heeded: list[DesiredWorkerState | None] = []
     batches = itertools.count()
@@ -132,6 +135,15 @@ def outcome_of(run: LocalRun) -> dict[str, Any]:
 def prepare(plan: Plan) -> None:
     """Compile, or load what was compiled, before the first process is forked off."""
     warm_up(plan)
+
+
+def _maintenance_policy(*args: Any, merges_blocks: bool, **settings: Any) -> MaintenancePolicy:
+    """Return the job's policy with frequent pruning. With `merges_blocks`, only the first compaction writes bases."""
+    policy = MaintenancePolicy(*args, prune_checkpoints=PRUNE_EVERY, **settings)
+    if not merges_blocks:
+        return policy
+    never_enough_changes = replace(policy.compact_after, share=1_000)
+    return replace(policy, compact_least_bytes=0, compact_after=never_enough_changes)
 
 
 def _wait_for_request(
