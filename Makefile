@@ -8,6 +8,7 @@ SEED ?= 1
 MUTANTS ?= 60
 SINCE ?= HEAD
 CHANGED_MINUTES ?= 4
+SLOW_MINUTES ?= inf
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
@@ -31,7 +32,7 @@ TORCH = $(shell grep '^torch==' constraints.txt)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-cluster test test-changed changed-tests test-map test-system kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
+.PHONY: help demo demo-cluster test test-changed changed-tests test-map test-system test-slow kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
@@ -39,7 +40,8 @@ help:
 	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
 	@echo "make test-changed Run make check and the tests that the changes since SINCE=$(SINCE) can affect, for CHANGED_MINUTES=$(CHANGED_MINUTES)"
 	@echo "make test-map     Record which functions each test runs, for make test-changed, in about 30 minutes"
-	@echo "make test-system  Run all tests that make test leaves out, in about 25 minutes: unit tests, Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make test-system  Run the other tests, except the slow ones: unit tests, Ray, browser, Kafka, S3, kills, other languages"
+	@echo "make test-slow    Run the longest scenarios: all of them, or those that start within SLOW_MINUTES"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
@@ -140,6 +142,9 @@ test-map: $(ALL_TEST_LIBRARIES) kernels
 
 test-system: $(ALL_TEST_LIBRARIES) kernels
 	$(BIN)/python -m tests.run system
+
+test-slow: $(ALL_TEST_LIBRARIES) kernels
+	$(BIN)/python -m tests.run slow --minutes=$(SLOW_MINUTES) --seed="$$(git rev-parse HEAD)"
 
 # Precompile the kernels that make test-system uses most.
 kernels: $(INSTALLED_DEV)

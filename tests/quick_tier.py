@@ -1,8 +1,8 @@
 """The tests of `make test`, which follow the main job from a stream to a served prediction. tests/run.py loads this plugin.
 
-`make test-system` runs every test that is not listed here, except those of `make faults`. List a test only if it checks a step
-of the main job in seconds, with the packages of the `test` extra. It should need few new kernels, because a fresh clone compiles them.
-That rules out tests which fork from tests/faults/nursery.py.
+`make test-system` runs every test that is not listed here, except those of `make test-slow` and `make faults`. List a test
+only if it checks a step of the main job in seconds, with the packages of the `test` extra. It should need few new kernels, because a
+fresh clone compiles them. That rules out tests which fork from tests/faults/nursery.py.
 """
 
 from __future__ import annotations

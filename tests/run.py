@@ -1,8 +1,12 @@
-"""Run a tier of tests: `python -m tests.run quick` or `python -m tests.run system`. See CONTRIBUTING.md."""
+"""Run a tier of tests: quick, system or slow. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 
+import argparse
+import math
+import random
 import sys
+import time
 from collections import Counter
 
 from tests.quick_tier import FILES
@@ -16,6 +20,7 @@ from tests.sessions import (
     run_in_turn,
     run_side_by_side,
 )
+from tests.time_limit import OUT_OF_TIME
 
 OPTIONS = ("--durations=5", "-rfEs", "-p", "tests.quick_tier")
 QUICK, REST = (*OPTIONS, "--tier=quick"), (*OPTIONS, "--tier=rest")
@@ -32,19 +37,55 @@ def run_quick(*options: str) -> list[Result]:
 
 
 def run_system(*options: str) -> list[Result]:
-    """Run all other tests.
+    """Run all other tests, except those of `run_slow`.
 
     Two processes run the system tests, and a third runs the tests that cannot share a process with them. The unit tests follow those,
     and use the CPU time that the system tests leave while they wait.
     """
     rest = (*REST, *options)
-    system = Session("system tests", (*rest, *BY_FILE, "-m", "system and not ray"))
+    system = Session("system tests", (*rest, *BY_FILE, "-m", "system and not ray and not slow"))
+    separate = [
+        Session(f"tests with {name}", (*rest, "-m", "not slow", *paths), name)
+        for name, paths in SEPARATE.items()
+    ]
     others = [
-        Session("tests on Ray", (*rest, "-m", "ray", "--deselect", ALONE)),
-        *(Session(f"tests with {name}", (*rest, *paths), name) for name, paths in SEPARATE.items()),
+        Session("tests on Ray", (*rest, "-m", "ray and not slow")),
+        *separate,
         Session("unit tests", (*rest, *BY_FILE, "-m", "not system"), niceness=_UNIT_NICENESS),
     ]
-    return [*run_side_by_side([system], others), *run_in_turn([Session("demo", (*rest, ALONE))])]
+    return run_side_by_side([system], others)
+
+
+def run_slow(*options: str, minutes: float = math.inf, seed: str = "") -> list[Result]:
+    """Run the tests with the marker `slow`, and skip those that would start after `minutes`.
+
+    seed: Chooses the order of the files, so that runs with too little time do not all skip the same tests.
+    """
+    start_by_s = time.time() + 60 * minutes
+    slow = (*OPTIONS, "-p", "tests.time_limit", f"--start-by={start_by_s}", *options)
+    files = _files_with_slow_tests()
+    random.Random(seed).shuffle(files)  # noqa: S311
+
+    others = []
+    for name, paths in SEPARATE.items():
+        if separate := [file for file in files if file.startswith(paths)]:
+            others.append(
+                Session(f"slow tests with {name}", (*slow, "-m", "slow", *separate), name)
+            )
+            files = [file for file in files if file not in separate]
+
+    system = Session("slow tests", (*slow, *BY_FILE, "-m", "slow and not ray", *files))
+    on_ray = Session(
+        "slow tests on Ray", (*slow, "-m", "slow and ray", "--deselect", ALONE, *files)
+    )
+    demo = Session("demo", (*slow, ALONE))
+    return [*run_side_by_side([system], [on_ray, *others]), *run_in_turn([demo])]
+
+
+def _files_with_slow_tests() -> list[str]:
+    """Return the test files that use the marker. Collecting all files would take most of a minute."""
+    paths = sorted(ROOT.glob("tests/**/test_*.py"))
+    return [str(path.relative_to(ROOT)) for path in paths if "mark.slow" in path.read_text()]
 
 
 def describe_times(results: list[Result]) -> str:
@@ -56,17 +97,34 @@ def describe_times(results: list[Result]) -> str:
     lines += [f"{seconds:6.0f} s  {file}" for file, seconds in by_file.most_common(_SLOWEST_FILES)]
     lines += ["", "The sessions, some of which ran at the same time:"]
     for result in results:
-        outcome = "FAILED" if result.exit_code else f"{len(result.cases)} cases"
-        lines.append(f"{result.seconds:6.0f} s  {result.name}: {outcome}")
+        lines.append(f"{result.seconds:6.0f} s  {result.name}: {_describe_outcome(result)}")
     return "\n".join(lines)
 
 
-def main(tier: str) -> None:
+def _describe_outcome(result: Result) -> str:
+    if result.exit_code:
+        return "FAILED"
+    left_out = sum(case.skip_reason == OUT_OF_TIME for case in result.cases)
+    outcome = f"{len(result.cases) - left_out} cases"
+    return f"{outcome}, and {left_out} NOT RUN for lack of time" if left_out else outcome
+
+
+def main() -> None:
     """Run a tier. Exits with 1 if a test failed."""
-    results = {"quick": run_quick, "system": run_system}[tier]()
+    parser = argparse.ArgumentParser("python -m tests.run", description=__doc__)
+    tiers = parser.add_subparsers(required=True)
+    tiers.add_parser("quick").set_defaults(run=run_quick)
+    tiers.add_parser("system").set_defaults(run=run_system)
+    slow = tiers.add_parser("slow")
+    slow.set_defaults(run=run_slow)
+    slow.add_argument("--minutes", type=float, default=math.inf, help="start no test later")
+    slow.add_argument("--seed", default="", help="any text, which chooses the order of the files")
+    options = vars(parser.parse_args())
+
+    results = options.pop("run")(**options)
     print(describe_times(results))
     sys.exit(any(result.exit_code for result in results))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

@@ -52,7 +52,7 @@ def test_hung_benchmark_is_killed_with_its_servers(tmp_path: Path) -> None:
     until(has_ended, "the end of its child")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> None:
     figures = deletion.measure(tmp_path, items=500, users=50, least_s=0.0)
     assert figures["failed_requests"] == 0

@@ -132,6 +132,7 @@ def test_bandit_needs_no_context_and_corrects_position_bias():
     assert better > worse
 
 
+@pytest.mark.slow
 def test_several_workers_train_as_accurately_as_one_worker(tmp_path):
     rng = np.random.default_rng(1)
     for part in range(8):

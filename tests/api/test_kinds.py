@@ -80,6 +80,7 @@ def kinds_of_column(features, name):
     return [entry["kind"] for entry in features if entry.get("column", entry["name"]) == name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["parquet", "csv"])
 @pytest.mark.parametrize("label", ["binary", "threshold", "amount"])
 def test_tables_files_and_init_infer_the_same_features(label, suffix, tmp_path):

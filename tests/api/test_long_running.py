@@ -102,6 +102,7 @@ def test_a_failed_call_does_not_silence_the_warnings_of_the_next(tmp_path):
         model.partial_fit(tmp_path / "a.parquet")
 
 
+@pytest.mark.slow
 def test_concurrent_threads_match_single_threaded_results():
     model = model_of(features=[*IDS, "price"]).fit(clicks(500))
     records = clicks(3_000, seed=1).to_pylist()

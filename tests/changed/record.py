@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.changed.probes import instrument
 from tests.changed.repository import Repository, file_of, is_test_file
 from tests.changed.usage_map import PATH, Recorded, UsageMap, checksum
-from tests.run import run_quick, run_system
+from tests.run import run_quick, run_slow, run_system
 from tests.sessions import SEPARATE, Session, run_in_turn
 
 _RECORDER = ("-p", "tests.changed.recorder")
@@ -48,7 +48,7 @@ def main() -> int:
         if files:
             results = run_in_turn([*map(session_for, files)])
         else:
-            results = [*run_quick(*_RECORDER), *run_system(*_RECORDER)]
+            results = [*run_quick(*_RECORDER), *run_system(*_RECORDER), *run_slow(*_RECORDER)]
         tests = read_recording(Path(folder))
     if any(result.exit_code for result in results):
         print("A test failed, so the map is unchanged. Fix the test, and record again.")

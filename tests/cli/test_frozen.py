@@ -38,6 +38,7 @@ __all__ = ["start"]
 SERVING = r"serving small on (\S+:\d+), frozen at epoch (\d+)"
 
 
+@pytest.mark.slow
 def test_several_frozen_servers_run_alongside_a_trainer(
     start: type[Process], tmp_path: Path
 ) -> None:

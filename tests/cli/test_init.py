@@ -106,6 +106,7 @@ def test_an_error_writes_no_file(words, code, message):
     assert not Path("job.yaml").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "label", "examples"),
     [
@@ -123,6 +124,7 @@ def test_job_for_a_public_dataset_beats_the_base_rate(file, label, examples):
     assert found["normalized_entropy"] < 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job", ["history", "no history", "words", "ratings", "examples/closed-loop.yaml"]
 )

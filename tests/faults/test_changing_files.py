@@ -81,7 +81,7 @@ def run_to_end(job: Path) -> dict[str, Any]:
     return outcome
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("shards", "follow"), [(1, False), (3, False), (3, True)])
 def test_readable_records_are_trained_on_once(

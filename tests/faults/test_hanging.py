@@ -1,6 +1,6 @@
 """Stop processes for seconds to minutes at random instants, and wake them: no length of hang changes what is learned.
 
-make test-system has one process of a few kinds hang for seconds; more kinds, hangs of up to two minutes, and kills beside them with
+make test-slow has one process of a few kinds hang for seconds; more kinds, hangs of up to two minutes, and kills beside them with
 TRILITH_FAULTS=1 (make faults).
 """
 
@@ -27,7 +27,7 @@ ALL = "TRILITH_FAULTS" in os.environ
 HANGS, LONGEST_S = (12, 120.0) if ALL else (1, 8.0)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(3_600 if ALL else 300)
 def test_hangs_of_any_length_do_not_change_the_trained_model(
     tmp_path: Path, record_property: Callable[[str, object], None]

@@ -81,6 +81,7 @@ def test_no_process_outlives_a_replica_that_is_not_restarted() -> None:
     wait_until_gone([*serving, fork_server])
 
 
+@pytest.mark.slow
 def test_hung_serving_process_and_hung_fork_server_are_replaced() -> None:
     life = Life()
     serving, fork_server = life.wait_serving(PROCESSES)

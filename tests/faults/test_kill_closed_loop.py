@@ -33,7 +33,7 @@ VISITORS_PER_S = 200.0 if ALL else 50.0
 PEACE_S = 300.0 if ALL else 2.0
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(3_600 if ALL else 300)
 @pytest.mark.parametrize("counts", [True, False] if ALL else [True])
 def test_every_impression_is_trained_on_once_with_its_label(

@@ -31,6 +31,7 @@ POINTS = crash_points_of("history")
 SOME_POINTS = ["history.checkpoint", "history.go_live"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("point", POINTS if ALL else SOME_POINTS)
 def test_crash_while_switching_from_backfill_to_live_data_loses_nothing(
@@ -41,6 +42,7 @@ def test_crash_while_switching_from_backfill_to_live_data_loses_nothing(
     assert equal_counts(train_uninterrupted(job.file)["counts"], job.counts)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_kills_while_switching_from_backfill_to_live_data_keep_counts_exact(
     tmp_path: Path, record_property: Callable[[str, object], None]

@@ -24,7 +24,7 @@ IMPRESSIONS = 12_000 if ALL else 3_000
 LONGEST_LIFE_S = 0.3
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("policy", SPECS)
 def test_a_killed_joiner_writes_each_example_once_with_its_labels(

@@ -61,7 +61,7 @@ def digest_of(plan: Plan, numbers: tuple[int, int], batches: int) -> str:
         return run.digest()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_kills_during_a_base_model_switch_give_a_consistent_model(tmp_path: Path) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 1

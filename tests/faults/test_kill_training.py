@@ -90,6 +90,7 @@ def test_each_example_is_applied_once_after_kills_at_the_memory_limit(tmp_path: 
     assert ended.outcome == whole
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_deduplication_state_survives_every_kill(tmp_path: Path) -> None:
     """Of a stream that delivers a third of its events again, with a window that moves along."""

@@ -142,7 +142,7 @@ class Callers:
         return post
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, start, record_property) -> None:
     ports = {name: f"127.0.0.1:{free_port()}" for name in ("grpc", "http", "events", "admin")}

@@ -39,7 +39,7 @@ ORDER = (
 SPEED = 0.05 if ALL else 0.25
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(3_600 if ALL else 300)
 def test_store_faults_stop_neither_training_nor_serving(
     tmp_path: Path, record_property: Callable[[str, object], None]

@@ -37,6 +37,7 @@ def train(columns, folder, monkeypatch, *options):
     return json.loads((folder / "run.json").read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, *extra_cases([5])])
 def test_random_labels_are_rarely_better(rounds, tmp_path, monkeypatch):
     print("seed", seed := seed_of())

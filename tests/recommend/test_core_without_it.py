@@ -77,7 +77,7 @@ def succeed(command, *arguments):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fm", "torch"])
 def test_a_job_trains_serves_deletes_a_user_and_fails_over(core, kind):
     if kind == "torch" and not find_spec("torch"):

@@ -227,6 +227,7 @@ def test_free_ports_are_not_shared(machine):
     assert machine.answers() == {"second"}
 
 
+@pytest.mark.slow
 def test_replica_with_processes_takes_over_from_another(machine, leaders):
     old = machine.serving("old", 1, processes=2)
     with traffic(machine):
@@ -259,6 +260,7 @@ class PartsCoordinator(FakeCoordinator):
         return replace(super().replica_heartbeat(heartbeat), rows_at=rows_at)
 
 
+@pytest.mark.slow
 def test_parts_listen_once_all_are_ready_and_old_parts_outlast_their_peers(machine, leaders):
     def make_parts(name: str, parts: int):
         coordinator = PartsCoordinator(leaders)

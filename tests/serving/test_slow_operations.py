@@ -161,6 +161,7 @@ def test_a_slow_challenger_delays_neither_withdrawals_nor_syncs(leaders, tmp_pat
         job.wait_for_challenger()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for_lease", [False, True])
 def test_stored_withdrawals_pass_a_slow_read_of_the_deletions(leaders, waits_for_lease):
     with Job(leaders) as job:

@@ -18,6 +18,7 @@ from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.slow
 def test_no_seed_loses_a_record():
     counts = Counter()
     for seed in range(60):
@@ -36,6 +37,7 @@ def test_a_seed_gives_the_same_trace_twice():
     assert run_balance(3).events == run_balance(3).events != run_balance(4).events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_planted_loss_is_found(name):
     with planted_loss(name):

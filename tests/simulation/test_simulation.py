@@ -40,7 +40,7 @@ def test_a_seed_gives_the_same_trace_twice_and_other_seeds_do_not():
     assert len({result.digest for result in first}) == len(first)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_seed_replays_in_a_process_with_other_string_hashes():
     seed = 14
     replayed = subprocess.check_output(

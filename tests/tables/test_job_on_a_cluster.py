@@ -21,6 +21,7 @@ from trilith.serving.client import PredictClient
 from trilith.tables.session import TableSession
 
 
+@pytest.mark.slow
 def test_job_serves_its_loop_through_a_failover_and_a_replacement(cluster, tmp_path):
     file = write_tables_job(tmp_path, serve={"lookup": ["user"], "notice": "0s"})
     store = str(tmp_path / "store")

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.system
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 def test_a_job_serves_the_prediction_of_the_model_that_torchrun_trained(tmp_path):
     for folder in ("examples/ddp", "examples/data"):
         shutil.copytree(ROOT / folder, tmp_path / folder)

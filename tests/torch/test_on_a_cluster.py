@@ -27,6 +27,7 @@ FIRST_RUN = "train_through_a_kill_and_a_reshard_and_die"
 SECOND_RUN = "resume_and_save_the_weights"
 
 
+@pytest.mark.slow
 def test_a_loop_trains_through_a_kill_a_reshard_and_a_resume_on_more_ranks(cluster, tmp_path):
     store = str(tmp_path / "store")
     options = job_options()

@@ -18,6 +18,7 @@ def outcomes(job_and_first_mark):
     return run_scenarios(job.store, SCENARIOS, world_size=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name, outcomes):
     assert set(outcomes[name]) == {"passed"}, "\n".join(outcomes[name])

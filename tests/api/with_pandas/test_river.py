@@ -15,6 +15,7 @@ from trilith.river import Classifier, Regressor
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")  # the checks give no kinds
 @pytest.mark.parametrize("estimator", [Classifier, Regressor])
 def test_river_estimator_checks_pass(estimator):
@@ -27,6 +28,7 @@ def test_progressive_validation_of_a_pipeline():
     assert evaluate.progressive_val_score(datasets.Phishing(), pipeline, metrics.F1()).get() > 0.85
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the metrics are unreliable")  # the last label predicts better
 def test_progressive_validation_of_a_regressor():
     pipeline = compose.Discard("ordinal_date") | Regressor()

@@ -42,6 +42,7 @@ def clicks(rows=3_000):
     return X, np.where(user % 2 == item % 2, "yes", "no")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("estimator", [Classifier(), Regressor()], ids=repr)
 def test_sklearn_estimator_checks_pass(estimator, monkeypatch):
     if "TRILITH_FAULTS" not in os.environ:

@@ -128,6 +128,7 @@ def url(s3_bucket, tmp_path):  # noqa: F811
     gc.collect()
 
 
+@pytest.mark.slow
 def test_a_consumer_follows_a_store_on_s3(url):
     following = Following(f"{url}/store")
     with closing(following.job):

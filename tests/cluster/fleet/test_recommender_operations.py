@@ -76,6 +76,7 @@ def kill(*names):
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.local
 def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_path):
     with running_locally(tmp_path, **JOB) as job:
@@ -97,6 +98,7 @@ def test_each_event_counts_once_after_a_rollback_a_failover_and_resharding(tmp_p
         check_serving(job, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cluster):
     with running_on_cluster(tmp_path, cluster, **JOB) as job:
@@ -114,6 +116,7 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
         check_serving(job, SHARDS)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_feed_with_a_torch_model_and_two_labels_counts_once_after_a_shard_is_killed(
     tmp_path, cluster

@@ -66,6 +66,7 @@ def model_version(page: Page) -> int:
     return int(re.search(r"version ([\d,]+)", about)[1].replace(",", ""))
 
 
+@pytest.mark.slow
 def test_page_describes_live_traffic_and_its_problems(start, browser: Browser) -> None:
     with start() as loop, open_page(browser, loop.page_url) as page:
         loop.wait_for(HISTORY_EXAMPLES, DEADLINE_S)
@@ -99,6 +100,7 @@ def test_page_describes_live_traffic_and_its_problems(start, browser: Browser) -
         assert problem.locator("li span").first.inner_text()
 
 
+@pytest.mark.slow
 def test_page_follows_a_job_through_a_restart(start, browser: Browser) -> None:
     with start() as loop, open_page(browser, loop.page_url, has_outage=True) as page:
         loop.wait_for(HISTORY_EXAMPLES, DEADLINE_S)

@@ -97,6 +97,7 @@ def describe(folder, labels):
     return describe_model(build_spec(load_job(write(folder, labels, count=1))).shards)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [
@@ -112,6 +113,7 @@ def test_labels_keep_their_predictions_on_any_number_of_shards(tmp_path, monkeyp
         assert_kept(before, trained(tmp_path, labels, model=model, shards=shards))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adam", "split_adagrad"])
 def test_training_continues_as_if_the_labels_had_not_moved(tmp_path, optimizer):
     keys = {**COUNTS, "tables": {"default": {"optimizer": {"kind": optimizer}}}}
@@ -127,6 +129,7 @@ def test_training_continues_as_if_the_labels_had_not_moved(tmp_path, optimizer):
     assert_kept(expected, trained(tmp_path / "moved", moved, count=3_200, **keys), 1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "keys"),
     [

@@ -59,6 +59,7 @@ def train(job):
     return trilith.load(job).predict(ITEMS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "before", "after"),
     [
@@ -93,6 +94,7 @@ def test_a_warm_start_with_other_sampling_stays_calibrated(tmp_path) -> None:
     assert train(job).mean() == pytest.approx(CLICK_RATES.mean(), rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resume", [False, True])
 def test_a_warm_start_that_loses_the_correction_needs_consent(tmp_path, resume) -> None:
     add_day(tmp_path, 0)

@@ -59,6 +59,7 @@ def predict(job):
     return trilith.load(job).predict(records(40))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_a_job_gains_features_and_loses_them_again(tmp_path, monkeypatch, shards) -> None:
     monkeypatch.setattr(slices, "MIN_SLICED_SIZE", 70)

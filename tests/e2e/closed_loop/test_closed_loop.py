@@ -98,7 +98,7 @@ def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
     assert liked > 0.5 > 0.2 > other
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Path) -> None:
     """The job restarts with more workers, and then with fewer. Every tenth response is not shown."""
     used, clock = 0, SystemClock()

@@ -54,6 +54,7 @@ def statistics_of(ready: Ready, width: int) -> Bits:
     return {key: row.tobytes() for key, row in zip(keys, batch.dense[:, -width:], strict=True)}
 
 
+@pytest.mark.slow
 def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +203,7 @@ def inputs_of(batch):
     return examples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *extra_cases([TORCH])], ids=str)
 def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch, model):
     rng, responded = np.random.default_rng(seed_of()), capture_scored_batches(monkeypatch)

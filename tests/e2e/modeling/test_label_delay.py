@@ -224,6 +224,7 @@ def test_served_features_are_retained_until_no_checkpoint_needs_them(tmp_path, m
     assert [file.name for file in folder.partition_folder(name).iterdir()] == ["ends"]
 
 
+@pytest.mark.slow
 def test_spilling_to_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch):
     log = clicks(20_000, 20_000)
     expected = Replay(plan_of(tmp_path, log))

@@ -173,6 +173,7 @@ def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
     assert "stacking:odd" not in variables(job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_stacking_and_calibration_work_on_a_base_model_that_also_uses_them(tmp_path, shards):
     url = str(tmp_path / "base" / "store")

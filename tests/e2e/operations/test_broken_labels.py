@@ -106,6 +106,7 @@ def test_a_fault_of_the_fourth_label_holds_publishing_within_two_windows(tmp_pat
         assert all(reason.startswith("label share: ") for reason in reasons)
 
 
+@pytest.mark.slow
 def test_a_fault_of_a_slice_with_a_twentieth_of_the_traffic_is_reported(tmp_path):
     site = Site(tmp_path)
     for _ in range(5):
@@ -124,6 +125,7 @@ def test_a_fault_of_a_slice_with_a_twentieth_of_the_traffic_is_reported(tmp_path
         assert problem["advice"]
 
 
+@pytest.mark.slow
 def test_a_closed_loop_is_unhealthy_while_most_examples_are_quarantined(tmp_path):
     """Each impression also has a view in the stream, which is never quarantined."""
     job = yaml.safe_load((EXAMPLES / "closed-loop.yaml").read_text())

@@ -127,6 +127,7 @@ def forget(target, user=ADA):
     return json.loads(result.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOBS)
 def test_every_file_of_a_stopped_store_is_left_with_the_rows_of_the_other_users(tmp_path, kind):
     expected = keys_in_files(train_with_history(tmp_path / "other", JOBS[kind], [BOB]))

@@ -89,6 +89,7 @@ def knows_poison(run):
     return not any(predict_poison(run).unknown_fids.values())
 
 
+@pytest.mark.slow
 def test_a_running_reader_of_the_log_adopts_all_removals_and_a_lift(tmp_path):
     live, other = trained_jobs(tmp_path, shares_log=True)
     with live.served() as first, other.served() as second:
@@ -119,6 +120,7 @@ def test_a_restore_keeps_the_ranges_unless_it_lifts_them(tmp_path):
     assert trilith.load(live.write()).embeddings("user").num_rows == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 def test_a_model_without_a_clean_checkpoint_is_reported_and_not_started_again(tmp_path, is_running):
     live, _ = trained_jobs(tmp_path, shares_log=True)
@@ -163,6 +165,7 @@ def test_a_challenger_gets_no_traffic_while_it_contains_skipped_records(tmp_path
         assert not knows_poison(run)
 
 
+@pytest.mark.slow
 def test_an_operation_that_would_miss_the_promoted_model_names_the_command_that_works(tmp_path):
     live, other = trained_jobs(tmp_path, shares_log=False)
     with live.served() as run, other.served():
@@ -207,6 +210,7 @@ def test_a_deletion_in_a_stopped_job_reaches_its_challenger_or_fails(tmp_path):
     assert trilith.load(other.write()).embeddings("user").num_rows == 6
 
 
+@pytest.mark.slow
 def test_a_frozen_server_leaves_a_checkpoint_whose_records_are_skipped_later(tmp_path):
     live, other = trained_jobs(tmp_path, shares_log=True)
     with frozen(other) as address, PredictClient(address, timeout_s=DEADLINE_S) as client:
@@ -269,6 +273,7 @@ def test_a_new_model_skips_the_same_records_of_a_file_that_it_would_read_in_anot
     assert sum(new.checkpoints()[-1].positions.values()) == LATER.stop
 
 
+@pytest.mark.slow
 def test_adding_a_challenger_changes_no_model_and_needs_no_old_range(tmp_path):
     live, keys = csv_job(tmp_path, "live")
     keys["event_time"] = {"column": "time"}
@@ -319,6 +324,7 @@ def test_a_challenger_that_resumed_the_stream_contains_the_times_of_its_source(t
             add_model(run, resumed, 0.0, **resumed_keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "skip", [("--skip", "b.csv:0-50"), ("--skip-time", "2023-11-14T22:16:40/2023-11-14T23:00")]
 )
@@ -478,6 +484,7 @@ def test_small_integer_ids_follow_a_feature_name_and_are_never_guessed(tmp_path)
     assert trilith.load(new.write()).embeddings("user").num_rows == 2
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_a_job_on_a_cluster_shares_removals_through_its_events_service(tmp_path, cluster):
     from tests.cluster.fleet.ray.test_deploy import deployed, wait_until_serving

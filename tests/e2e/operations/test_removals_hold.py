@@ -333,6 +333,7 @@ LOCAL_ROUTES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2, *extra_cases(range(3, 12))])
 def test_nothing_returns_on_any_route(tmp_path, number):
     seed = seed_of(number)
@@ -341,6 +342,7 @@ def test_nothing_returns_on_any_route(tmp_path, number):
         walk.take(route)
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_nothing_returns_if_a_route_replaces_the_job(tmp_path, cluster):
     seed = seed_of()

@@ -65,7 +65,7 @@ def test_choice_of_a_cuda_device(monkeypatch, placement, name, gpus, device, war
     assert [warning in text for text in warnings] == ([True] if warning else [])
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_workers_of_one_process_use_different_gpus(tmp_path):
     train = {"workers": 2, "batch_size": 100}
     job = write_job(tmp_path, source=SOURCE, model=gpu_model(tmp_path), train=train)
@@ -73,7 +73,7 @@ def test_workers_of_one_process_use_different_gpus(tmp_path):
     assert used_devices(tmp_path) == [["", "gpu:0", None], ["", "gpu:1", None]]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_trials_use_different_gpus_and_learn_the_model_of_the_cpu(tmp_path):
     """The simulated generators have the CPU's algorithm, so equal seeds give equal masks. The last batch has one example."""
     model = gpu_model(tmp_path, dropout=0.5, name="a")
@@ -91,7 +91,7 @@ def test_trials_use_different_gpus_and_learn_the_model_of_the_cpu(tmp_path):
     assert digests == digests[:1] * 4
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_large_layers_stay_on_the_gpu_and_learn_the_weights_of_the_cpu(tmp_path):
     log = tmp_path / "transfers.json"
     weights = {}

@@ -110,6 +110,7 @@ def test_verdict_and_ab_test_tell_a_good_order_from_a_bad_one(tmp_path, good, ba
         assert check.frozen_loss < check.constant_loss == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 def test_compare_judges_all_trials_by_gauc_if_one_has_a_ranking_loss(tmp_path):
     vary, file = "model.arguments={pairs: 1, offset: 4},{points: 1},{reversed: 1}", tmp_path / "c"
     outputs = "--json", file, "--out", tmp_path / "c.html"

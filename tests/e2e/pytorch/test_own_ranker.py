@@ -264,6 +264,7 @@ def test_long_histories_are_scored_in_chunks(tmp_path, monkeypatch):
     assert model.core._module.sizes[-4:] == [12, 5, 5, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("shared_exporter")
 def test_onnx_runtime_gets_a_shared_history_once(tmp_path, monkeypatch):
     predictor = encoder_predictor(tmp_path, "expand")
@@ -379,6 +380,7 @@ def examples(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["din", "two-tasks"])
 def test_example_learns_from_its_sequences(examples, name):
     assert train(examples / f"{name}.yaml")[1].auc > 0.65  # it is 0.5 without the sequences

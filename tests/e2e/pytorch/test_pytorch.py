@@ -109,7 +109,7 @@ def test_run_resumed_with_other_shards_matches_an_uninterrupted_run(tmp_path) ->
     assert whole["buffer.layers.1.num_batches_tracked"] == [1, 13], "the batch of one too"
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, monkeypatch) -> None:
     labels = [{"column": "click"}, {"column": "spent", "loss": "poisson"}]
     # The floor would flatten this weak model's predictions, and hide differences.

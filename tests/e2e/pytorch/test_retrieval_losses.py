@@ -125,6 +125,7 @@ def test_negatives_must_replace_the_item(tmp_path):
         train(job(tmp_path, events(9), columns=["number"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["two-tower", "next-item"])
 def test_example_recommends_the_next_product(tmp_path, name):
     folder = shutil.copytree(

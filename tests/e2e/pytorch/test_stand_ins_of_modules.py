@@ -40,6 +40,7 @@ def tastes(count, seed):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "rule", "keys"),
     [
@@ -74,6 +75,7 @@ def test_cosine_model_learns_although_it_normalizes_zeros(tmp_path, how, rule, k
     assert -np.log(np.where(labels, predictions, 1 - predictions)).mean() < 0.2
 
 
+@pytest.mark.slow
 def test_only_the_features_that_need_a_stand_in_get_one_and_exports_agree(tmp_path, caplog):
     tags = {"name": "tags", "kind": "multi_valued", "separator": "|"}
     features = [USER | AFTER_3, ITEM | AFTER_3, tags, LOOK]
@@ -85,6 +87,7 @@ def test_only_the_features_that_need_a_stand_in_get_one_and_exports_agree(tmp_pa
     check_export(job)
 
 
+@pytest.mark.slow
 def test_entries_of_a_history_get_stand_ins_and_exports_agree(tmp_path, caplog):
     features = [USER, ITEM | {"admission": {"after": 30}}, BEFORE]
     job = shop_job(tmp_path, features=features, model=module("UnitEntries"), train=NO_FLOOR)
@@ -116,6 +119,7 @@ def test_a_model_of_an_earlier_release_keeps_its_zeros(tmp_path, monkeypatch):
     assert open_job_store(job).spec.make_model().core._spec.never_zero == ()
 
 
+@pytest.mark.slow
 def test_two_tower_example_keeps_its_recall_with_admission(tmp_path):
     folder = shutil.copytree(EXAMPLES, tmp_path / "examples", ignore=lambda *_: ["node"])
     purchases = runpy.run_path(str(folder / "purchases.py"))

@@ -52,6 +52,7 @@ app.main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "variable", "expected"),
     [

@@ -136,6 +136,7 @@ def test_the_guard_checks_a_label_after_the_click(tmp_path):
         assert reason.startswith("label save: positive labels: 0.")
 
 
+@pytest.mark.slow
 def test_replicas_serve_the_last_good_slates_during_an_alarm(tmp_path):
     guard = {"window": f"{WINDOW_S}s", "warm_up": f"{12 * WINDOW_S}s", "on_alarm": "roll_back"}
     with shop_of(tmp_path, guard=guard) as shop:

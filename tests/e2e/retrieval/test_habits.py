@@ -117,7 +117,7 @@ def test_click_model_has_the_inputs_that_earlier_impressions_logged():
     assert ClickModel([Habits(state)]).column == logged
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("is_feed", [False, True])
 def test_model_that_was_stored_without_the_smoothed_share_predicts_the_same(tmp_path, is_feed):
     columns = columns_of(baskets(6))
@@ -149,7 +149,7 @@ def test_every_second_request_precedes_its_basket_and_continued_baskets_come_las
     assert moments.tolist() == [0, 2, 2, 4, 2, 6, 6]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_recommender_beats_each_users_most_frequent_items():
     random = np.random.default_rng(7)
     shares = 1 / np.arange(10, 3_010) ** 0.7
@@ -177,7 +177,7 @@ def test_recommender_beats_each_users_most_frequent_items():
     assert "each user's own most frequent items" in repr(model)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_server_recommends_a_frequent_item_that_is_not_among_the_latest(tmp_path):
     events = baskets(30)
     with (
@@ -189,7 +189,7 @@ def test_server_recommends_a_frequent_item_that_is_not_among_the_latest(tmp_path
             assert client.recommend({"user": user}, 1).items == (str(user),)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_histories_keep_their_counts_over_a_restart_and_with_several_workers(tmp_path):
     def run(name, events, read, **changes):
         (tmp_path / name).mkdir(exist_ok=True)

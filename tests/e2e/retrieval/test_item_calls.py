@@ -101,6 +101,7 @@ def shop_in(folder, **serve):
         yield shop
 
 
+@pytest.mark.slow
 def test_withdrawals_outlive_a_pause_a_rollback_a_restart_and_an_export(tmp_path):
     with shop_in(tmp_path) as shop:
         target = shop.run.target

@@ -256,6 +256,7 @@ def test_command_output_matches_the_client_response(shop) -> None:
         assert CliRunner().invoke(app, [*command, "-w", wrong]).exit_code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, *extra_cases([2])])
 def test_new_items_are_recommended_and_feedback_updates_the_results(tmp_path, processes) -> None:
     serve = {**LOOP["serve"], "recommend": {"item": "item"}, "processes": processes}

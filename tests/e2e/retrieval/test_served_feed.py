@@ -125,6 +125,7 @@ def test_dry_runs_of_a_feed_log_no_impressions(tmp_path):
     assert [record["user"] for record in logged] == ["visitor"] * 5
 
 
+@pytest.mark.slow
 def test_job_generated_by_init_learns_from_clicks_and_resumes(tmp_path):
     job = init_from_items(tmp_path)
     with served(job) as (site, _):
@@ -270,6 +271,7 @@ def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
         until(lambda: "99" not in site.eligible_items(5), "the click counts")
 
 
+@pytest.mark.slow
 def test_feed_supports_paging_reports_random_slates_and_the_status_page(tmp_path):
     job = init_from_items(tmp_path, "--window", "2m")
     with served(job, {("serve", "replicas"): 2, ("serve", "random_share"): 0.3}) as (*sites, page):
@@ -311,6 +313,7 @@ def test_feed_supports_paging_reports_random_slates_and_the_status_page(tmp_path
     )
 
 
+@pytest.mark.slow
 def test_feed_serves_two_challengers_and_promotes_the_recommender(tmp_path):
     job = init_from_items(tmp_path, "--window", "2m")
     live = yaml.safe_load(job.read_text())

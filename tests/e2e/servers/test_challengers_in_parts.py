@@ -259,6 +259,7 @@ def test_a_replaced_store_is_served_whole_although_the_parts_switch_at_different
             late.wait_for("challenger new")
 
 
+@pytest.mark.slow
 def test_a_promoted_model_keeps_its_traffic_while_its_new_store_waits_for_a_slow_part(
     champion, challenger, monkeypatch
 ):
@@ -311,6 +312,7 @@ def test_a_restarted_part_does_not_mix_a_replaced_store_with_the_old_one(
             traffic.wait_for("challenger new")
 
 
+@pytest.mark.slow
 def test_all_parts_obey_a_pause_and_the_alarm_of_a_challenger(champion, challenger):
     champion.train(1)
     scores = {"challenger good": challenger.train(2)}
@@ -350,6 +352,7 @@ def test_all_parts_obey_a_pause_and_the_alarm_of_a_challenger(champion, challeng
         wait_until_served("challenger good")
 
 
+@pytest.mark.slow
 def test_a_pytorch_challenger_takes_over_with_servers_of_its_own(tmp_path):
     champion = Job.write(tmp_path, "champion", serve=SERVE | {"modules": [TORCH["module"]]})
     challenger = Job.write(tmp_path, "challenger", model=TORCH)
@@ -371,6 +374,7 @@ def test_a_pytorch_challenger_takes_over_with_servers_of_its_own(tmp_path):
             assert_user_is_deleted(client, "challenger", scores["challenger"])
 
 
+@pytest.mark.slow
 def test_a_challenger_with_another_value_reads_the_parts_of_the_jobs_own_model(tmp_path):
     keys = {
         "label": None,

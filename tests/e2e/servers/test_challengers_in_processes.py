@@ -186,6 +186,7 @@ def test_a_challenger_takes_over_in_every_process(tmp_path):
             assert [each.shares() for each in by_pid.values()] == [{"old": 1.0}] * 2
 
 
+@pytest.mark.slow
 def test_a_pytorch_challenger_is_promoted_in_every_process(tmp_path):
     old = train(tmp_path, "old", {"kind": "logistic"}, modules=[TORCH["module"]])
     new = train(tmp_path, "new", TORCH)

@@ -177,6 +177,7 @@ def recommended(port):
         return set(client.recommend({"device": 1}, 30).items)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [None, 2])
 def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(
     tmp_path, start, processes

@@ -61,6 +61,7 @@ def wait_for_new_model(target):
     until(is_new, "the new model is served")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [None, 2])
 def test_a_promoted_challenger_is_replaced_whole_and_is_never_shown_as_current(tmp_path, processes):
     nightly = train(tmp_path, "nightly", 1)
@@ -102,6 +103,7 @@ def test_frozen_servers_switch_to_the_model_that_was_trained_again(start, tmp_pa
     assert (code, "Traceback" in errors) == (0, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lease_held", [True, False])
 def test_a_waiting_process_switches_when_its_link_leads_to_another_store(
     start, tmp_path, is_lease_held

@@ -55,6 +55,7 @@ def train(*options, **keys):
     return json.loads(Path("run.json").read_text())["examples"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("files", [1, 2], ids=["in turns", "a file each"])
 def test_several_workers_stop_until_the_late_rows_are_in_a_new_file(files):
     workers = {"workers": 2, "active_workers": "all"}

@@ -42,6 +42,7 @@ with EventsServer(Path(sys.argv[1])) as server:
 """
 
 
+@pytest.mark.slow
 def test_hung_or_killed_writer_is_distinguished_from_an_idle_one(
     tmp_path: Path,
 ) -> None:
@@ -101,6 +102,7 @@ def test_log_is_not_reported_idle_while_records_await_sync(
             assert (reader.writer_heartbeat() != before) == synced
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hangs", "is full"])
 def test_log_is_not_reported_idle_while_its_disk_hangs_or_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str

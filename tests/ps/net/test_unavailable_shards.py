@@ -189,6 +189,7 @@ def test_closing_aborts_in_flight_calls(held: ConcurrentShard, server: ShardData
     handle.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
 def test_process_exit_is_detected_within_the_deadline(end: signal.Signals) -> None:
     process = Forked(serving_process.main)

@@ -142,6 +142,7 @@ def responses(job, seed):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", ["recommender", "feed", "scorer", *extra_cases(["labels"])])
 def test_slates_reasons_and_impressions_equal_the_reference(job, monkeypatch):
     print(seed := seed_of())

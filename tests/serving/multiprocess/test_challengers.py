@@ -139,7 +139,7 @@ def make_model_unless_broken(marker, parent_pid):
     return make_model()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("is_served_first", [False, True])
 def test_a_model_that_fails_in_one_process_gets_no_requests_in_any(pool, tmp_path, is_served_first):
     marker = tmp_path / "broken"
@@ -165,7 +165,7 @@ def make_model_or_crash(parent_pid):
     return make_model()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_model_that_crashes_the_processes_is_given_up(pool):
     pool.route(1, MODEL, {"new": 0.5}, partial(make_model_or_crash, os.getpid()))
 

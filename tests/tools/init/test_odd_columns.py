@@ -44,6 +44,7 @@ CELLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, *extra_cases([1, 2])])
 def test_the_job_of_init_trains_on_every_record(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

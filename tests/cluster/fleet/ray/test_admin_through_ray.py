@@ -92,6 +92,7 @@ def test_a_detached_job_is_operated_through_ray(address: str, tmp_path: Path) ->
     assert paused.exit_code == 0, paused.output
 
 
+@pytest.mark.slow
 def test_other_accounts_get_the_secret_from_ray_or_the_store_also_after_a_failover(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -237,6 +237,7 @@ def scales_to_two_replicas(admin_address):
     return True
 
 
+@pytest.mark.slow
 def test_processes_that_start_after_an_edit_run_the_submitted_code(cluster, tmp_path, start):
     import ray
 

@@ -58,7 +58,7 @@ def restart_coordinator_and_part(addresses, scores):
         assert set(traffic.next(200)) == {"challenger"}
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("has_kills", [False, pytest.param(True, marks=pytest.mark.more)])
 def test_a_challenger_is_added_gets_half_of_the_traffic_and_is_promoted(
     cluster, tmp_path, has_kills

@@ -101,6 +101,7 @@ def wait_for_training(folder) -> None:
     until(lambda: trained() > before, "training continues")
 
 
+@pytest.mark.slow
 def test_new_processes_load_on_a_full_cluster_while_the_old_run_trains(cluster, tmp_path, write):
     def sizes(worker_cpus: float, workers: int, shards: int) -> dict:
         # Each of the three machines has 4 CPUs, so the workers of two runs do not fit.

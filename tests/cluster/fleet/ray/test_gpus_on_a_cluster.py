@@ -13,6 +13,7 @@ from tests.more import extra_cases
 from tests.ray_cluster import add_machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gpus", [2, *extra_cases([1])])
 def test_two_workers_divide_the_gpus_of_a_machine(cluster, tmp_path, gpus):
     """The job could not start if another process reserved a GPU."""

@@ -52,7 +52,7 @@ class GrowingLog:
         return round(float(times[-1]) * 1_000_000)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_replicas_serve_the_last_good_checkpoint_while_data_is_bad(
     cluster: Cluster, tmp_path: Path
 ) -> None:

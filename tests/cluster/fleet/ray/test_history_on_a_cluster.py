@@ -30,7 +30,7 @@ LOG = {"format": "jsonl", "path": "log"}
 MIDDLE = "2023-11-15T00:43:20"
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_each_event_is_trained_on_once_from_the_backfill_or_the_live_stream(
     cluster: Cluster, tmp_path: Path

@@ -245,6 +245,7 @@ def test_one_worker_and_one_shard_match_a_single_process_run(
     assert not outcome.progress.stopped
 
 
+@pytest.mark.slow
 def test_cluster_job_stores_the_same_recipe_as_model_fit(cluster: Cluster, tmp_path: Path) -> None:
     found = reported_recipe("train", job_in(tmp_path, **SLATES), "--cluster", cluster.address)
     expected = saved_recipe(fitted(**SLATES["train"]), tmp_path / "saved")
@@ -258,6 +259,7 @@ def test_cluster_job_learns_from_feature_pair_counts(cluster: Cluster, tmp_path:
     assert mean_error(job) < 0.2
 
 
+@pytest.mark.slow
 def test_cluster_job_filters_ids_in_all_passes_and_reports_a_gap(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -295,6 +297,7 @@ def test_cluster_job_shuffles_a_sorted_file(cluster: Cluster, tmp_path: Path) ->
     assert trilith.load(job).predict(rows).mean() == pytest.approx(0.4, abs=0.05)
 
 
+@pytest.mark.slow
 def test_shard_that_dies_as_the_job_ends_is_retrained_to_the_end(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -359,6 +362,7 @@ def test_a_pytorch_module_learns_and_recommends_as_in_one_process(
         run.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [2, *extra_cases([1])])
 def test_a_saved_model_is_served_with_its_own_predictions(
     cluster: Cluster, tmp_path: Path, shards: int
@@ -380,6 +384,7 @@ def test_a_saved_model_is_served_with_its_own_predictions(
     assert trilith.load(tmp_path).predict(rows) == pytest.approx(model.predict(rows), abs=1e-6)
 
 
+@pytest.mark.slow
 def test_replay_with_delayed_labels_matches_a_single_process_run(cluster, tmp_path):
     """Half the records carry statistics: packed for the cluster, and in separate columns for the process."""
     label = {"column": "click", "delay": "2s"}
@@ -420,6 +425,7 @@ def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, t
     assert progress.log_loss == pytest.approx(expected.log_loss, rel=0.05)
 
 
+@pytest.mark.slow
 def test_unusable_data_ends_the_job_and_releases_its_resources(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -469,6 +475,7 @@ def wait_for_process_names(named: set[str]) -> None:
     until(have_been_seen, lambda: f"processes called {named}")
 
 
+@pytest.mark.slow
 def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -602,6 +609,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
         assert start() != here
 
 
+@pytest.mark.slow
 def test_machines_that_cannot_join_the_job_are_reported(
     cluster: Cluster, shared_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -639,6 +647,7 @@ def test_machines_that_cannot_join_the_job_are_reported(
     assert "does not share the job's store dir://kept" in messages["lonely"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restart", [False, *extra_cases([True])])
 def test_a_late_machine_with_a_copy_of_the_store_fails_the_job(
     cluster: Cluster,
@@ -702,6 +711,7 @@ def test_process_count_options_require_a_cluster(tmp_path: Path) -> None:
         assert "add --cluster auto" in result.output
 
 
+@pytest.mark.slow
 def test_a_stopped_run_removes_itself_and_is_never_attached_to(
     cluster: Cluster, tmp_path: Path
 ) -> None:

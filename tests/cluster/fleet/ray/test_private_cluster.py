@@ -87,6 +87,7 @@ def job(tmp_path):
     return str(file)
 
 
+@pytest.mark.slow
 def test_ctrl_c_saves_the_model_and_ends_only_the_private_cluster(cluster, tmp_path, job):
     import ray
 
@@ -112,6 +113,7 @@ def test_ctrl_c_saves_the_model_and_ends_only_the_private_cluster(cluster, tmp_p
         assert ray.get(ray.remote(num_cpus=0)(lambda: 7).remote(), timeout=DEADLINE_S) == 7
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_the_cluster_ends_if_its_command_is_killed(tmp_path, job):
     with running(tmp_path, "train", job) as command:
@@ -130,6 +132,7 @@ def before_each_agent(folder, statement):
     return {"PYTHONPATH": os.pathsep.join([str(folder), *sys.path])}
 
 
+@pytest.mark.slow
 @pytest.mark.ray
 def test_the_cluster_starts_if_its_agents_exceed_the_raylets_15_seconds(tmp_path, job):
     with running(
@@ -157,6 +160,7 @@ def test_a_failed_start_reports_its_cause_and_keeps_the_logs(tmp_path, job, caus
 
 
 @pytest.mark.ray
+@pytest.mark.slow
 def test_the_demo_recovers_from_a_killed_shard_process(tmp_path):
     arguments = "demo", "--seconds", "2", "--history", "40000", "--out", tmp_path / "out"
     with running(tmp_path, *arguments) as command:

@@ -10,6 +10,7 @@ from tests.cluster.fleet.running import running_on_cluster
 pytestmark = [pytest.mark.system, pytest.mark.ray, pytest.mark.timeout(600)]
 
 
+@pytest.mark.slow
 def test_the_recent_slices_have_the_examples_of_both_workers(tmp_path, cluster):
     rows = np.arange(4_000)
     columns = {"ts": 1_700_000_000 + rows // 10, "user_id": rows % 7, "item_id": rows % 127}

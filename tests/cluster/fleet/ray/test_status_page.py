@@ -41,6 +41,7 @@ def wait_for_healthy_processes(page) -> None:
     )
 
 
+@pytest.mark.slow
 def test_page_follows_a_failover_and_a_restart_of_the_coordinator(tmp_path, cluster, browser):
     section = {"listen": f"127.0.0.1:{free_port()}"}
     with (

@@ -62,6 +62,7 @@ def members_with_torch():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deploys", [1, *extra_cases([2])])
 def test_only_workers_and_replicas_import_pytorch(cluster, tmp_path, deploys):
     pytest.importorskip("torch")
