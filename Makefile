@@ -39,7 +39,7 @@ help:
 	@echo "make demo-cluster Run the demo on a private Ray cluster, and kill a shard's process"
 	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
 	@echo "make test-changed Run make check and the tests that the changes since SINCE=$(SINCE) can affect, for CHANGED_MINUTES=$(CHANGED_MINUTES)"
-	@echo "make test-map     Record which functions each test runs, for make test-changed, in about 30 minutes"
+	@echo "make test-map     Record which functions each test runs, for make test-changed. This runs all tests, also the slow ones"
 	@echo "make test-system  Run the other tests, except the slow ones: unit tests, Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make test-slow    Run the longest scenarios: all of them, or those that start within SLOW_MINUTES"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"

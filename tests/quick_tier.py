@@ -82,13 +82,14 @@ FILES = tuple(dict.fromkeys(entry.partition("::")[0] for entry in ENTRIES))
 
 
 def entry_of(node_id: str) -> str | None:
-    """Return the entry that selects a test, or None if the test belongs to `make test-system`."""
+    """Return the entry that selects a test, or None if the test belongs to another tier."""
     names = (node_id, node_id.partition("[")[0], node_id.partition("::")[0])
     return next((name for name in names if name in ENTRIES), None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=("quick", "rest"), help="run the listed tests or all others")
+    parser.addoption("--keep-order", action="store_true", help="do not run the longest files first")
 
 
 @pytest.hookimpl(trylast=True)  # after conftest.py has sorted the tests
@@ -96,7 +97,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     listed = [item for item in items if entry_of(item.nodeid)]
     rest = [item for item in items if not entry_of(item.nodeid)]
     listed.sort(key=lambda item: ENTRIES.index(entry_of(item.nodeid)))
-    _sort_longest_files_first(rest)
+    if not config.getoption("keep_order"):
+        _sort_longest_files_first(rest)
     items[:], others = (listed, rest) if config.getoption("tier") == "quick" else (rest, listed)
     config.hook.pytest_deselected(items=others)
 

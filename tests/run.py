@@ -9,6 +9,8 @@ import sys
 import time
 from collections import Counter
 
+import pytest
+
 from tests.quick_tier import FILES
 from tests.sessions import (
     ALONE,
@@ -59,12 +61,13 @@ def run_system(*options: str) -> list[Result]:
 def run_slow(*options: str, minutes: float = math.inf, seed: str = "") -> list[Result]:
     """Run the tests with the marker `slow`, and skip those that would start after `minutes`.
 
-    seed: Chooses the order of the files, so that runs with too little time do not all skip the same tests.
+    seed: Chooses the order of the files and sessions, so that runs with too little time do not all skip the same tests.
     """
     start_by_s = time.time() + 60 * minutes
-    slow = (*OPTIONS, "-p", "tests.time_limit", f"--start-by={start_by_s}", *options)
+    slow = (*REST, "--keep-order", "-p", "tests.time_limit", f"--start-by={start_by_s}", *options)
+    shuffle = random.Random(seed).shuffle  # noqa: S311
     files = _files_with_slow_tests()
-    random.Random(seed).shuffle(files)  # noqa: S311
+    shuffle(files)
 
     others = []
     for name, paths in SEPARATE.items():
@@ -78,8 +81,14 @@ def run_slow(*options: str, minutes: float = math.inf, seed: str = "") -> list[R
     on_ray = Session(
         "slow tests on Ray", (*slow, "-m", "slow and ray", "--deselect", ALONE, *files)
     )
-    demo = Session("demo", (*slow, ALONE))
-    return [*run_side_by_side([system], [on_ray, *others]), *run_in_turn([demo])]
+    others.append(on_ray)
+    shuffle(others)
+
+    # The demo must run alone. If it came last, every run with too little time would skip it.
+    results = run_in_turn([Session("demo", (*slow, ALONE))])
+    if results[-1].exit_code == pytest.ExitCode.INTERRUPTED:
+        return results
+    return [*results, *run_side_by_side([system], others)]
 
 
 def _files_with_slow_tests() -> list[str]:
