@@ -123,6 +123,7 @@ def test_only_the_first_example_of_a_guide_is_marked_as_run() -> None:
     assert build_site.first_example_end(Path("docs/reference/page.md"), page) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
 def test_pages_fit_the_screen(browser: Browser, url: str, look: Look) -> None:
     names = ["index"]

@@ -37,6 +37,7 @@ EXTRA = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "loss", "shape", "kind"), [*USUAL, *EXTRA])
 def test_predictions_stay_near_the_labels_seen(seed, loss, shape, kind, caplog):
     """The limits are those of docs/reference/modeling.md#labels. The test rows come from the same table."""

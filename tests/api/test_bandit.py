@@ -42,6 +42,7 @@ def job_keys(**keys):
     return usual | {"bandit": BANDIT} | keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["logistic", "fake_negative_weighted"])
 # Fake negatives arrive before their positives, so these rows really are grouped by label.
 @pytest.mark.filterwarnings("ignore:.*the order of the rows predicts")

@@ -47,7 +47,7 @@ def test_thread_limit_holds_until_the_last_overlapping_context_exits():
     assert (during, blas_thread_count()) == (1, 2)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "expected"), [("recommender", 1), ("fm", 2)])
 def test_only_a_recommender_serves_with_one_blas_thread(kind, expected):
     with job_of(kind).serve(EVENTS) as loop:

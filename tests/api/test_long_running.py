@@ -50,6 +50,7 @@ def without_labels_from(table, row):
     return table.drop_columns("click").append_column("click", pa.array(labels, pa.int8()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ALL_SETTINGS)
 @pytest.mark.filterwarnings("ignore:A gap of")
 def test_repeating_an_interrupted_call_gives_the_uninterrupted_model(name):

@@ -135,6 +135,7 @@ def test_rescaling_a_poisson_label_changes_predictions_by_under_3_percent(kind):
         assert np.abs(found / plain - 1).mean() < 0.03
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "loss", "outlier"),
     [(kind, "squared", 1e8) for kind in KINDS]
@@ -193,6 +194,7 @@ def test_outlier_is_reported_and_a_long_tail_is_not(caplog):
     assert caplog.text.count("the label 3e+08 is far outside all others") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared", "poisson"])
 def test_single_records_train_the_same_regression_as_batches_of_one(loss):
     table, test = nonlinear_table(100)[0], nonlinear_table(50, 1)[0]

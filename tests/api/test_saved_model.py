@@ -143,6 +143,7 @@ def test_saved_model_runs_as_a_job_without_warnings(tmp_path):
     assert [note for note in notes if not isinstance(note, RoutineMessage)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["${HOME}", "a ${B:-c}", "C{1..3}", "1e3", "089", "null"])
 def test_a_column_name_is_taken_literally(name, tmp_path):
     table = clicks(500).select(["item", "price", "click"])

@@ -59,6 +59,7 @@ def test_python_value_gets_the_same_event_time_as_in_a_column(value, unit):
     assert scalar_time_us(BEGIN_S, "auto") == BEGIN_S * 10**6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [
@@ -106,6 +107,7 @@ def test_the_fast_path_evicts_the_same_pair_counts_if_event_times_are_equal(monk
     assert fast.digest() == trained().digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.filterwarnings("ignore:train.passes is ignored")
 @pytest.mark.filterwarnings("ignore:A gap of")
@@ -140,6 +142,7 @@ def test_prediction_does_not_change_the_model():
     assert model.digest() == digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "rows"), [("logistic", 1_500), ("dcn", 600)])
 def test_numeric_features_are_normalized_for_single_records(kind, rows):
     model = model_of(kind, features=["item", "price"])

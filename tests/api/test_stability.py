@@ -80,6 +80,7 @@ def fit_regression(x, y, **keys):
     return trilith.Model(label="y", loss="squared", **keys).fit(table), table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, {"shards": 2}, {"grain": "batch"}], ids=str)
 @pytest.mark.parametrize("x", [X, -X, X * 1e9, X + 1e6], ids=["plain", "minus", "large", "offset"])
 def test_a_regression_fits_a_straight_line(x, keys):
@@ -142,6 +143,7 @@ def test_a_diverged_model_is_neither_saved_nor_served(where, monkeypatch, tmp_pa
     np.testing.assert_array_equal(trilith.load(tmp_path / "model").predict(clicks()), before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("records", "has_store"), [(9_000, False), (9_000, True), (10**8, True)])
 def test_a_diverged_job_fails_and_can_resume(records, has_store, monkeypatch, tmp_path):
     job = {

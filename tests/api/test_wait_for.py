@@ -87,6 +87,7 @@ def test_every_server_predicts_as_the_trained_model_does(keys):
     np.testing.assert_allclose(served, [stored_scores()] * 4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("standbys", [0, 1])
 @pytest.mark.parametrize("keys", [{}, {"serve": RARE_LAYERS, "model": LAYERS}], ids=["fm", "deep"])
 def test_examples_that_a_crashed_leader_lost_are_trained_again_first(keys, standbys):
@@ -127,6 +128,7 @@ RECOMMENDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", RECOMMENDERS.values(), ids=RECOMMENDERS)
 def test_recommendations_include_new_items(keys, monkeypatch):
     # A slow catalog thread would otherwise win the race on most machines.
@@ -141,6 +143,7 @@ def test_recommendations_include_new_items(keys, monkeypatch):
             assert {item, f"new {item}"} <= set(recommended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event_time", [None, {"column": "time", "unit": "s"}])
 def test_a_closed_loop_serves_the_joined_examples(event_time):
     job = make_job(

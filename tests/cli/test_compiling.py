@@ -41,6 +41,7 @@ def test_commands_without_a_reporter_show_a_compilation_once(command, lines, mon
     assert (result.exit_code, result.stderr.count("compiling kernels")) == (0, lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

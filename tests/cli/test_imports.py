@@ -23,6 +23,7 @@ OF_OTHER_JOBS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "used", "unused"),
     [

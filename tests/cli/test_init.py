@@ -63,6 +63,7 @@ def test_the_job_validates_and_trains_from_another_folder():
     assert "will resume" in run("init", RECIPES, "-o", "jobs/c.yaml", "--name", "recipes").output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [2_000, 6_000])
 def test_numeric_table_gives_a_job_that_learns(rows):
     x = np.random.default_rng(0).normal(size=(rows, 3))

@@ -87,7 +87,7 @@ def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path)
     assert (price["missing"], price["least"], price["most"]) == (0.1, 1, 49)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_records_that_training_rejects_are_found_at_any_position(
     tmp_path: Path, place: int

@@ -183,6 +183,7 @@ def test_standby_server_with_a_new_feature_serves_and_resumes_the_model(start, t
     assert found == pytest.approx(wanted.probabilities.tolist(), abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [None, 2])
 def test_standby_server_uses_the_promoted_model_from_its_first_request(
     start, tmp_path, processes
@@ -203,6 +204,7 @@ def test_standby_server_uses_the_promoted_model_from_its_first_request(
         process.end(signal.SIGINT)
 
 
+@pytest.mark.slow
 def test_standby_server_serves_the_last_good_weights_during_a_guard_alarm(start, tmp_path) -> None:
     job = write_job(tmp_path, **LIVE)
 
@@ -239,6 +241,7 @@ def test_standby_server_serves_the_last_good_weights_during_a_guard_alarm(start,
         process.end(signal.SIGINT)
 
 
+@pytest.mark.slow
 def test_standby_server_uses_an_older_checkpoint_if_the_newest_is_corrupt(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     for more in (["--max-examples", "1000"], []):

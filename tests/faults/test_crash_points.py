@@ -94,6 +94,7 @@ def test_operations_are_atomic_under_crashes(
     assert equal_counts(outcome["counts"], stream.counts(skips))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("operation", ["rollback", "reshard", "snapshot"])
 def test_uninterrupted_operation_completes(tmp_path: Path, operation: str) -> None:

@@ -14,6 +14,7 @@ VALUE_BYTES = 1 << 20
 COUNT = 2_050
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_list", [False, True], ids=["strings", "lists with another column"])
 def test_column_above_2_gib_keeps_all_its_rows(is_list):
     value = ["x" * VALUE_BYTES] if is_list else "x" * VALUE_BYTES

@@ -104,7 +104,7 @@ def test_long_history_does_not_diverge_with_sampled_negatives(tmp_path):
     assert found["auc"] > 0.65
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(("pooling", "name"), [("mean", "read"), ("sum", "read"), ("sum", "seen")])
 def test_existing_store_keeps_its_history_pooling_mode(tmp_path, caplog, pooling, name):
     digests = []

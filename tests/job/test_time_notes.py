@@ -33,6 +33,7 @@ def time_warning(folder: Path, times: Sequence[object], **event_time: Any) -> st
     return notes[0] if notes else ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("times", "setting"),
     [

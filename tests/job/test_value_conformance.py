@@ -250,6 +250,7 @@ def test_features_cover_every_kind_that_reads_numbers():
     assert {feature["kind"] for feature in FEATURES} == {*KINDS} - others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("send", "name"), ROUTES)
 def test_every_route_gives_the_same_features(spec, request, send, name, form):

@@ -39,6 +39,7 @@ def predictions(keys, log):
     return np.array([[int(item) for item in best.items], best.probabilities])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_reencoding_a_binary_label_changes_no_prediction(kind):
     seed = seed_of()

@@ -169,7 +169,7 @@ def run_without_pause(process: JoinerProcess, world: World, steps: int) -> None:
 KINDS = ("process", "partition", "broker", "nobody")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [0, 1, *extra_cases(range(2, 12))])
 def test_a_pause_of_any_length_changes_no_example(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: int

@@ -156,6 +156,7 @@ def seal_and_export(shard: Shard) -> Block:
     return shard.export(0)
 
 
+@pytest.mark.slow
 @given(streams(apart=True), st.sampled_from([1, 3]), lives)
 @settings(max_examples=60)
 def test_each_event_is_counted_once_despite_crashes_and_rollbacks(

@@ -123,6 +123,7 @@ def resume_with_features(
     )
 
 
+@pytest.mark.slow
 @given(features=st.permutations(LEARNED))
 @settings(max_examples=EXAMPLES)
 def test_reordering_features_gives_bit_identical_results(
@@ -135,6 +136,7 @@ def test_reordering_features_gives_bit_identical_results(
     assert any("reordered" in line for line in found.said) == (features != LEARNED)
 
 
+@pytest.mark.slow
 @given(
     features=st.lists(
         st.sampled_from(NEW), min_size=1, unique_by=lambda feature: feature["name"]
@@ -153,6 +155,7 @@ def test_added_feature_barely_changes_predictions_before_training(
     np.testing.assert_allclose(found.predicted[0], begun[2].predicted[0], atol=tolerance)
 
 
+@pytest.mark.slow
 @given(features=st.permutations(LEARNED[:5]), others=st.permutations([*LEARNED, *NEW]))
 @settings(max_examples=EXAMPLES)
 def test_restored_feature_recovers_its_slot_and_rows(

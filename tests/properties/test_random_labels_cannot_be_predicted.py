@@ -142,7 +142,7 @@ EVERY = [
 ]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [*ALWAYS, *extra_cases((name,) for name in EVERY if name not in ALWAYS)], ids=str
 )
@@ -155,7 +155,7 @@ def test_random_labels_cannot_be_predicted(case, tmp_path):
     assert result.ranking["gauc"] == pytest.approx(0.5, abs=tolerance)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("order", "workers"),
     [("click_first", 1), ("interleaved", 3), *extra_cases(product(ORDERS[:-1], (2,)))],

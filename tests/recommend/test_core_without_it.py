@@ -110,7 +110,7 @@ def test_a_job_trains_serves_deletes_a_user_and_fails_over(core, kind):
     assert not attempt.exists(), attempt.read_text()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_job_that_recommends_fails_in_the_copy(core):
     write_job(model={"kind": "fm"}, serve={"recommend": {"item": "video"}})
     assert run("trilith", "job", "validate", "job.yaml").returncode != 0

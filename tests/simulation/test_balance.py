@@ -33,6 +33,7 @@ def test_no_seed_loses_a_record():
     assert expected <= counts.keys()
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_twice():
     assert run_balance(3).events == run_balance(3).events != run_balance(4).events
 

@@ -111,6 +111,7 @@ def test_a_mark_waits_for_the_steps_that_a_failover_has_lost(job, session, undis
     assert all_rows(session) == undisturbed[5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_standby", [True, False])
 def test_a_full_log_is_copied_before_it_is_dropped(
     job, session, undisturbed, monkeypatch, has_standby
@@ -168,6 +169,7 @@ def test_a_loop_waits_through_a_graceful_restart_of_the_job(tmp_path, undisturbe
             assert all_rows(session) == undisturbed[STEPS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["after a crash", "with more shards"])
 def test_any_other_restart_needs_the_mark(tmp_path, undisturbed, restart):
     with tables_job(tmp_path, shards=2, **RARE_COPIES) as job:
@@ -291,6 +293,7 @@ def die_in_a_step(job, session, monkeypatch):
     return mark
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["none", "snapshot", "reshard"])
 def test_a_loop_that_died_in_a_step_blocks_no_operation(
     job, session, undisturbed, monkeypatch, operation

@@ -70,7 +70,7 @@ def test_charts_are_labeled_and_include_every_point() -> None:
     assert bars["data"] == [[list(range(48)), [3, 5] * 24]]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_charts_are_drawn_with_gaps_bands_and_levels(browser: Browser, tmp_path: Path) -> None:
     file = tmp_path / "report.html"
     file.write_text(render_page(page()), encoding="utf-8")

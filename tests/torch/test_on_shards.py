@@ -149,6 +149,7 @@ def test_an_evaluation_on_later_data_expires_nothing(tables):
     assert loop.model.stored_users() == stored != []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["adagrad", "adam"])
 def test_a_new_process_resumes_from_a_checkpoint_exactly(untrained_job, kind):
     with connect(untrained_job.store) as tables:
@@ -220,6 +221,7 @@ def test_a_lost_shard_stops_the_loop_until_it_loads_its_checkpoint(tmp_path):
         assert_same_weights(loop.model, Loop(Model("adam")).train_until(9).model)
 
 
+@pytest.mark.slow
 def test_modules_of_one_job_cannot_use_different_checkpoints(tables):
     loop = Loop(Model("sgd", tables))
     early = loop.train_until(1).model.user.state_dict()
@@ -316,6 +318,7 @@ def step_in_a_forked_process(_, tags):
         step(tags)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bad_step", "message"),
     [

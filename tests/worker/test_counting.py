@@ -53,6 +53,7 @@ def check(stream: Stream, **options: Any) -> None:
     assert_same_rows(shards, replay.rows(max(example.time_s for example in examples)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"by_example": True}, {}, {"staleness": 2}], ids=str)
 @pytest.mark.parametrize("paging", PAGINGS)
 def test_negatives_dropped_by_sampling_are_counted(paging: Paging, options: dict[str, Any]) -> None:

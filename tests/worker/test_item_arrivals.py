@@ -149,6 +149,7 @@ def trained(request, tmp_path_factory):
     return job, job.reachable_items(shards), [*map(seal_and_export, shards)], early
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restored", [(0,), (1,), (2,), (0, 2)])
 def test_each_item_is_listed_once_after_shards_are_restored(trained, restored):
     job, expected, final, early = trained

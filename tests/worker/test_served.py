@@ -137,7 +137,7 @@ def test_the_logged_score_is_for_the_first_label(tmp_path):
     assert "The metrics of buy" in served_predictions_note(metrics)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_running_loop_reports_the_log_loss_of_its_responses(tmp_path):
     join = {"labels": {"click": {"window": "1s"}}, "lateness": "100ms", "idle": "100ms"}
     serve = {"listen": "127.0.0.1:0", "impressions": {"item": "item"}}

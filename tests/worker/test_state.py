@@ -103,7 +103,7 @@ def uninterrupted_state(batch: int, *, by_example: bool) -> WorkerState:
     return worker.state
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("by_example", [False, True])
 @given(batch=st.integers(1, 30), stops=st.lists(st.integers(0, 12), max_size=3))
 @settings(max_examples=20)

@@ -124,6 +124,7 @@ def hanging_once():
     return delay_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_remote", [True, False])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_slow_worker_reads_no_later_events(seed, is_remote):
@@ -157,6 +158,7 @@ def test_a_worker_that_waits_for_a_hung_one_is_not_stalled(monkeypatch, is_remot
     assert 0 < stalls_s["p2"] < MAX_WAIT_S / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_skipped_worker_discards_the_state_that_it_read(seed):
     job = Job()
@@ -164,6 +166,7 @@ def test_a_skipped_worker_discards_the_state_that_it_read(seed):
     assert 0 < np.isnan(job.missing_views()).mean() < 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_worker_reads_later_events_after_a_failover(seed):
     job, calls = Job(), iter(range(10**6))

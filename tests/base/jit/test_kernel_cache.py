@@ -75,7 +75,7 @@ print(x.sum(), len(calls))
 """
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_only_one_of_several_processes_compiles_a_kernel(tmp_path: Path) -> None:
     started = [
         subprocess.Popen(

@@ -61,7 +61,7 @@ def test_an_error_of_a_task_is_raised_and_ends_the_run():
     assert not later
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "compiles_here"), [("", False), ("sys.executable = '/bin/false'", True)]
 )

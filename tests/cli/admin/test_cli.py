@@ -125,7 +125,7 @@ def test_tls_works_with_a_custom_ca(job: RecordingJob, tmp_path: Path) -> None:
         assert run(*at, "--timeout", 5, **token).exit_code == 3
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [["status"], ["status", "--json"], ["tables"], ["snapshot", "list"], ["--help"]],

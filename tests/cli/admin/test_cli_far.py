@@ -56,6 +56,7 @@ def frozen() -> Iterator[str]:
             thread.join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [["list"], ["verify"], ["status"], ["prune", "--dry-run"], ["diff", "1", "2"]]
 )

@@ -46,6 +46,7 @@ def test_status_reports_a_first_start_before_the_store_exists(tmp_path: Path) ->
     assert (status["state"], status["error"]) == ("starting: loading", "NoRunningJobError")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_lease", [False, True])
 def test_status_reports_a_deploy_between_two_admin_services(tmp_path: Path, has_lease) -> None:
     make_store(tmp_path, epochs=1)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_new_coordinator_reports_missing_processes_with_the_cause() -> None:
     def make() -> ActorHandle:
         raise ValueError("ml-2 is gone, which has the job's streams")

@@ -122,6 +122,7 @@ def test_status_page_lists_all_processes(job: RunningCounts) -> None:
     )
 
 
+@pytest.mark.slow
 def test_model_does_not_change_while_training_is_paused(job: RunningCounts) -> None:
     job.target.pause("training")
     before = job.target.create_snapshot("paused")
@@ -135,6 +136,7 @@ def test_model_does_not_change_while_training_is_paused(job: RunningCounts) -> N
     job.learn()
 
 
+@pytest.mark.slow
 def test_replicas_keep_their_version_while_publishing_is_paused(job: RunningCounts) -> None:
     def served() -> int:
         [replica] = job.target.status().replicas
@@ -400,6 +402,7 @@ def test_invalid_operations_are_rejected(
     assert target.prune(dry_run=True).dry_run
 
 
+@pytest.mark.slow
 def test_stop_saves_everything_and_the_job_can_resume_locally(
     shared_job: SharedJob, request: pytest.FixtureRequest
 ) -> None:

@@ -120,6 +120,7 @@ def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> N
         assert fits_window(page)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("look", ["light", "phone"])
 def test_recommender_page_shows_coverage_wait_times_and_candidate_sources(
     browser: Browser, look: Look

@@ -62,7 +62,7 @@ def test_alert_rules_use_only_exported_metrics() -> None:
     assert len(names) > 1
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("stall", [None, Stall(NOON_S, NOON_S + 120)])
 def test_prometheus_alerts_only_on_a_stall(stall: Stall | None, tmp_path: Path) -> None:
     promtool = shutil.which("promtool")

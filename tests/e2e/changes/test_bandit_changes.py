@@ -11,6 +11,7 @@ pytestmark = pytest.mark.system
 BANDIT = {"model": None, "pairs": None, "bandit": {"item": "item"}}
 
 
+@pytest.mark.slow
 def test_added_context_keeps_the_loss_and_is_then_learned(tmp_path):
     before = trained(tmp_path, [USER, ITEM], **BANDIT)
     assert error(before) < 0.2

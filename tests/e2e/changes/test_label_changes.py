@@ -175,6 +175,7 @@ def test_a_warm_start_matches_the_labels(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")
 @pytest.mark.parametrize("edit", [{"loss": "squared"}, {"given": "click"}])
 def test_a_label_with_another_meaning_needs_a_new_name_or_a_reset(tmp_path, edit):
@@ -190,6 +191,7 @@ def test_a_label_with_another_meaning_needs_a_new_name_or_a_reset(tmp_path, edit
     assert_kept(before, trained(tmp_path / "renamed", [CLICK, {**SPENT, **edit, "name": "amount"}]))
 
 
+@pytest.mark.slow
 def test_experts_cannot_shrink_to_one_label(tmp_path):
     model = {**DEEPFM, "experts": 2}
     before = trained(tmp_path, [CLICK, LIKE], model=model)

@@ -95,6 +95,7 @@ def test_a_rejected_change_leaves_the_store_untouched(tmp_path) -> None:
     train(write(tmp_path, NEW, first="LayerNorm", approximate=True))
 
 
+@pytest.mark.slow
 def test_a_running_job_rolls_back_to_a_checkpoint_with_fewer_features(tmp_path) -> None:
     train(job := write(tmp_path, OLD, "Din", shards=2))
     expected, epoch = pytest.approx(predict(job), abs=1e-5), open_job_store(job).manifest.at.epoch

@@ -70,6 +70,7 @@ def error(predictions):
     return np.square(predictions - [record["click"] for record in HELD_OUT]).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [{}, {"statistics": "auto", "shards": 2}, {"label": {"column": "click", "loss": "squared"}}],
@@ -136,6 +137,7 @@ def test_a_feed_with_another_attribute_keeps_its_click_regression(tmp_path):
     assert sorted(after[after != 0]) == sorted(before[before != 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "slates",
     ["off", {"column": "user", "items": ["item"]}, {"column": "user"}],

@@ -134,7 +134,7 @@ def test_several_workers_train_once_on_each_response_that_was_shown(tmp_path: Pa
     assert (earned.requests, earned.clicks) == (54, 54)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, *extra_cases([2])])
 def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
     """What is shown, clicked and learned from are topics; a click is a message of whoever has it."""

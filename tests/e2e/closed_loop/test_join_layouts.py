@@ -124,6 +124,7 @@ def assert_rejected(machines: Machines, machine: str, part: int = 0, parts: int 
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [(0, 1), (1, 2)])
 @pytest.mark.parametrize("second", [(0, 1), (1, 2)])
 def test_second_writer_is_rejected_before_the_first_example_and_after_the_last(

@@ -50,7 +50,7 @@ class CrashError(Exception):
     """The joiner's process ends here."""
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_topics_are_joined_once_despite_restarts_and_aborted_transactions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

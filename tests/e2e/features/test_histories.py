@@ -170,6 +170,7 @@ def test_request_with_only_ids_gets_the_user_history(
 RENAMED = {**FEATURES[1], "name": "article", "column": "item", "slot": ITEM_SLOT}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "features",
     [

@@ -65,6 +65,7 @@ def mean_error(job, log=LOG):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SHAPES)
 def test_pair_counts_learn_an_interaction(tmp_path, name):
     log = LOG[:1_500]
@@ -72,6 +73,7 @@ def test_pair_counts_learn_an_interaction(tmp_path, name):
     assert mean_error(job, log) < 0.2
 
 
+@pytest.mark.slow
 def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):
     train(paired_job(tmp_path, LOG[:500], pairs="off"))
     assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
@@ -84,6 +86,7 @@ def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):
     assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"label": SQUARED}], ids=["clicks", "regression"])
 def test_a_restart_gives_the_same_model(tmp_path, changes):
     whole, _ = train(paired_job(tmp_path, store=None, **changes))
@@ -91,6 +94,7 @@ def test_a_restart_gives_the_same_model(tmp_path, changes):
     assert train(paired_job(tmp_path, **changes))[0] == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"label": SQUARED}], ids=["clicks", "regression"])
 def test_several_workers_share_the_counts(tmp_path, changes):
     for at in range(2):
@@ -104,6 +108,7 @@ def test_several_workers_share_the_counts(tmp_path, changes):
     assert mean_error(job) < 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"statistics": "auto"}], ids=["alone", "statistics"])
 def test_closed_loop_trains_on_the_served_pair_counts_and_updates_them(
     tmp_path, monkeypatch, changes

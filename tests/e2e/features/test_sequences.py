@@ -144,6 +144,7 @@ def test_the_closed_loop_trains_on_the_lists_that_were_served(tmp_path, monkeypa
         assert entries(trained, name) == entries(served, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pooling", ["mean", "attention"])
 def test_admission_expiry_names_and_deletion_reach_shared_embeddings(tmp_path, pooling) -> None:
     item = ITEM | {"ttl": "200s", "admission": {"after": 2}, "keep_names": True}
@@ -187,6 +188,7 @@ def test_an_export_names_the_owners_of_rows(tmp_path) -> None:
     assert ("item", 1) in exported_ids(job, "statistics")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feature", "change", "owners"),
     [
@@ -208,6 +210,7 @@ def test_a_reset_keeps_the_embeddings_of_the_item(tmp_path, feature, change, own
     assert {name for name, _ in rows} == owners
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lists", [[PADDED, ACTS], [TAGS], WEIGHTED[2:]])
 def test_recommend_and_load_tests_accept_parallel_lists(tmp_path, lists) -> None:
     shown = [record | {"item": 1 + at % 31} for at, record in enumerate(records())]

@@ -102,6 +102,7 @@ def test_each_record_is_trained_on_once_when_its_label_arrives(tmp_path):
     assert sum(window.metrics.examples for window in run.metrics.windows()) == len(log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most_delay_s", [0, 2_000])
 def test_no_prediction_depends_on_a_label_that_had_not_arrived(tmp_path, most_delay_s):
     log, now_s = clicks(1_500, most_delay_s), BEGIN_S + 3_000
@@ -116,6 +117,7 @@ def test_no_prediction_depends_on_a_label_that_had_not_arrived(tmp_path, most_de
     assert (first != second)[ts > now_s + 1_000].all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", ["0s", *extra_cases(["10m"]), "30d"])
 def test_random_labels_have_an_auc_of_one_half(tmp_path, delay):
     label = {"column": "click", "delay": delay}
@@ -123,6 +125,7 @@ def test_random_labels_have_an_auc_of_one_half(tmp_path, delay):
     assert run.progress.auc == pytest.approx(0.5, abs=0.025)
 
 
+@pytest.mark.slow
 def test_short_delay_barely_hurts_and_a_long_delay_hides_drift(tmp_path):
     log = clicks(6_000)
     phases = (log["item_id"].to_numpy() % 2 + np.arange(len(log)) // 1_000) % 2
@@ -135,6 +138,7 @@ def test_short_delay_barely_hurts_and_a_long_delay_hides_drift(tmp_path):
     assert long < 0.5 < short
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, *extra_cases([2])])
 def test_resumed_replay_matches_an_uninterrupted_replay(tmp_path, shards):
     sections = {**WITH_STATE, "train": {"shards": shards}}
@@ -147,6 +151,7 @@ def test_resumed_replay_matches_an_uninterrupted_replay(tmp_path, shards):
     assert parts[-1].metrics.to_dict() == whole.metrics.to_dict()
 
 
+@pytest.mark.slow
 def test_a_shard_that_is_killed_twice_loses_and_repeats_nothing(tmp_path):
     sections = {**WITH_STATE, "train": {"shards": 2}}
     whole, kills = Replay(plan_of(tmp_path, clicks(), **sections)), [2_000, 1_000]
@@ -239,6 +244,7 @@ def test_spilling_to_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatc
     assert not files.parent.exists()
 
 
+@pytest.mark.slow
 def test_several_workers_never_see_future_labels(tmp_path):
     """Each file is one period, and its labels arrive during the next file."""
     log = clicks(4_000)
@@ -379,6 +385,7 @@ def test_jobs_that_cannot_be_replayed_are_rejected(tmp_path, sections, message):
         plan_of(tmp_path, clicks(10), **sections)
 
 
+@pytest.mark.slow
 def test_the_replay_has_the_examples_and_metrics_of_the_closed_loop(tmp_path):
     """Each request is sent as soon as the labels of the previous one are trained on and served."""
     rng, size, window_s, log = np.random.default_rng(0), 64, 1_800, []

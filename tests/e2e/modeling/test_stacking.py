@@ -66,6 +66,7 @@ def outages(rows=12_000):
     return pa.table({"shop": shop, "ts": ts, "failed": failed.astype(np.int8)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"shards": 2, "grain": "batch"}, {"calibration": {}, "negatives": {"keep": 0.5}}],
@@ -86,6 +87,7 @@ def test_onnx_runtime_applies_stacked_decision_stumps_as_predict_does(tmp_path, 
     check_export(shop_job(tmp_path, records(3_000), features=FEATURES, model=model, **settings))
 
 
+@pytest.mark.slow
 def test_resumed_job_gives_the_same_model_and_survives_changed_statistics(tmp_path):
     shown, keys = records(3_000), {"features": [USER, ITEM], "model": DEEP, "statistics": "auto"}
     (whole := tmp_path / "whole").mkdir()

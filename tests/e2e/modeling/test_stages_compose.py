@@ -130,6 +130,7 @@ def registry():
     STAGES[:] = before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "shards"), [(FM, 1), (DEEP, 1), (FM, 2)])
 def test_registered_model_stages_run_on_every_prediction_path(tmp_path, registry, model, shards):
     registry += [Tripled, PlusMeanLabel]
@@ -155,6 +156,7 @@ def test_registered_model_stage_applies_to_learn_one_and_predict_one(registry, s
     assert abs(prediction() - without) > 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [2, *extra_cases([1])])
 def test_each_logistic_label_is_stacked_and_calibrated(tmp_path, shards):
     keys = {"model": DEEP, "label": None, "labels": LABELS, "floor": False, **CORRECTED}

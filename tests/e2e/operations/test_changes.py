@@ -22,6 +22,7 @@ def exported_rows(store, folder):
     return {row["fid"]: (row["name"], row["weights"]) for row in rows}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOBS)
 def test_the_changes_of_later_runs_lead_to_the_rows_of_an_export(tmp_path, kind):
     job = write_job(tmp_path, JOBS[kind], [ADA, BOB])

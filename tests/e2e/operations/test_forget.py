@@ -152,6 +152,7 @@ def test_a_store_keeps_the_rows_of_a_model_that_never_saw_the_user(tmp_path, kin
     assert restore_engine(resumed, SystemClock()).ledger.counters.passed_over == 29
 
 
+@pytest.mark.slow
 def test_a_feed_forgets_during_a_pause_and_through_a_rollback(tmp_path):
     with shop_of(tmp_path, train={"shards": 2}) as shop:
         target, replica = shop.run.target, shop.run.fleet.replica_processes[0].replica
@@ -271,6 +272,7 @@ def test_a_job_that_resumes_another_store_knows_that_histories_were_evicted(tmp_
     assert evicted_histories(job) == evicted > 0
 
 
+@pytest.mark.slow
 def test_serving_processes_ignore_the_pair_counts_of_a_deleted_user_during_a_pause(tmp_path):
     job = write_job(tmp_path, "ranker", [ADA, "bob"])
     keys = {"features": [USER, ITEM, {"name": "both", "kind": "cross", "of": ["user", "item"]}]}

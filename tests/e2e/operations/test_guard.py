@@ -181,6 +181,7 @@ def until_held(run: LocalRun) -> int:
     return epoch
 
 
+@pytest.mark.slow
 def test_served_model_is_frozen_during_bad_data_and_after_a_restart(tmp_path: Path) -> None:
     source = Followed()
     plan = guarded_plan(source, tmp_path / "store", "hold")
@@ -211,6 +212,7 @@ def test_served_model_is_frozen_during_bad_data_and_after_a_restart(tmp_path: Pa
     assert open_checkpoint(plan, plan.store_url, None, messages.append).manifest.at.epoch > epoch
 
 
+@pytest.mark.slow
 def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data(monkeypatch) -> None:
     source = Followed()
     with running(replace(plan_of(Job("logistic", source=source)), guard=GUARD)) as run:

@@ -28,6 +28,7 @@ def slice_sizes(run):
     return {entry.value: entry.recent.examples for label in labels for entry in label.slices}
 
 
+@pytest.mark.slow
 def test_a_closed_loop_reports_its_slices_but_no_deleted_user(tmp_path):
     # The window is so long that the test cannot outlast the recent period.
     metrics = {"window": "1d", "group_by": ["user_id"], "user": "user"}
@@ -51,6 +52,7 @@ def test_a_closed_loop_reports_its_slices_but_no_deleted_user(tmp_path):
         assert "lovelace" not in ps_admin("status", "--json", "-t", run.admin_address).stdout
 
 
+@pytest.mark.slow
 def test_models_list_compares_slices_and_a_rollback_returns_to_earlier_metrics(tmp_path):
     def source_of(name, records):
         text = job_text(

@@ -150,6 +150,7 @@ def test_a_model_without_a_clean_checkpoint_is_reported_and_not_started_again(tm
     late.train()
 
 
+@pytest.mark.slow
 def test_a_challenger_gets_no_traffic_while_it_contains_skipped_records(tmp_path, monkeypatch):
     monkeypatch.setattr(model_choice, "_RETRY_S", 0.1)
     live, other = trained_jobs(tmp_path, shares_log=False)
@@ -196,6 +197,7 @@ def test_the_tail_of_a_log_hides_a_deleted_user(tmp_path):
     assert (len(lines.splitlines()), DELETED in lines) == (8, False)
 
 
+@pytest.mark.slow
 def test_a_deletion_in_a_stopped_job_reaches_its_challenger_or_fails(tmp_path):
     live, other = trained_jobs(tmp_path, shares_log=False)
     with live.served() as run:
@@ -246,6 +248,7 @@ def served_with(job, keys):
         yield run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [{"shuffle": True}, {"order_by": "time"}])
 def test_a_new_model_skips_the_same_records_of_a_file_that_it_would_read_in_another_order(
     tmp_path, order
@@ -304,6 +307,7 @@ def test_adding_a_challenger_changes_no_model_and_needs_no_old_range(tmp_path):
         add_model(run, later, 0.0, **later_keys)
 
 
+@pytest.mark.slow
 def test_a_challenger_that_resumed_the_stream_contains_the_times_of_its_source(tmp_path):
     live, keys = csv_job(tmp_path, "live")
     keys["event_time"] = {"column": "time"}
@@ -379,6 +383,7 @@ def test_a_rollback_is_rejected_if_the_warm_start_contains_the_records(tmp_path)
     assert "the model that this job started from had trained on" in said
 
 
+@pytest.mark.slow
 def test_a_rollback_waits_for_a_base_model_without_the_records(tmp_path):
     base = Job("base", tmp_path / "base", tmp_path / "events" / "clicks")
     top = replace(base, name="top", store=tmp_path / "top")

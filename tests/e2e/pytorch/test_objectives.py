@@ -122,6 +122,7 @@ def test_compare_judges_all_trials_by_gauc_if_one_has_a_ranking_loss(tmp_path):
         assert trial["compared"]["loss"] == pytest.approx(1 - trial["alone"]["gauc"], abs=1e-4)
 
 
+@pytest.mark.slow
 def test_retrieval_loss_has_predictions_but_no_log_loss_to_compare(tmp_path):
     job, file = write_job(tmp_path, {}, **RETRIEVAL), tmp_path / "p.parquet"
     result = invoke("train", job, "--predictions", file, "--no-report")
@@ -131,6 +132,7 @@ def test_retrieval_loss_has_predictions_but_no_log_loss_to_compare(tmp_path):
     assert "a retrieval loss" in invoke("compare", job, "--vary", "model.dim=2,4").output
 
 
+@pytest.mark.slow
 def test_early_stopping_follows_the_loss_of_the_module(tmp_path):
     """Training raises this module's log loss, and slowly lowers its own loss."""
     slow = {"default": {"optimizer": {"kind": "sgd", "learning_rate": 0.001}}}

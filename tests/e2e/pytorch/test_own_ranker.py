@@ -101,6 +101,7 @@ def built_in_loss_predictions(tmp_path_factory):
     return two_label_predictions(tmp_path_factory.mktemp("plain"), module("Plain", raw_logits=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduction", ["sum", "mean", "none"])
 @pytest.mark.parametrize("name", ["LogLoss", "WeightedLogLoss", "LossOfExtras"])
 def test_own_log_loss_trains_like_the_built_in_one(

@@ -32,7 +32,7 @@ def module_job(folder, shown, module, arguments=None, **changes):
     return shop_job(folder, shown, **{"features": [USER, ITEM, BEFORE], "model": model} | changes)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["attention", "transformer", "packed", "mean", "nan_in_gradient"])
 def test_empty_histories_and_single_examples_are_trained_on_and_served(tmp_path, how) -> None:
     job = module_job(tmp_path, records(31), "Sequence", {"how": how}, train={"batch_size": 10})

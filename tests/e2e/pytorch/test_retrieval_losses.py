@@ -78,6 +78,7 @@ def test_gradients_reach_the_embeddings_of_sampled_items(tmp_path):
         assert steps == pytest.approx(dict(counts), abs=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("per_record", "in_batch"), [(0, True), (1, False)])
 def test_recommendations_count_popularity_once(tmp_path, per_record, in_batch):
     shares = np.repeat([4, 1], 20) / 100
@@ -96,6 +97,7 @@ def test_stride_trains_on_few_examples_and_lists_the_items_of_their_histories(tm
     assert len(trilith.load(path).recommend({"user": "new"}, 1_000).items) > 3 * progress.examples
 
 
+@pytest.mark.slow
 def test_resumed_job_ends_with_the_same_model(tmp_path):
     # The draws depend on the partition, which is identified by the beginning of its file.
     log, model = events(1_800), {"stride": 3}

@@ -211,6 +211,7 @@ def test_the_closed_loop_with_catalog_updates_and_selection_rules(tmp_path):
         until(lambda: farthest not in loop.recommend({}, 20).items, "the item is withdrawn")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("towers", "message"),
     [

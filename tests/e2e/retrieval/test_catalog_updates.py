@@ -99,6 +99,7 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
     assert recommend(price=Between(at_least=100), tags=["sale", "none"]) == ["i7"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fm", "drawn", "recommender"])
 def test_a_record_clears_the_attributes_that_it_lists(tmp_path, kind) -> None:
     update = {"item": "i1", "stock": True, "@cleared": "price\ttags"}
@@ -109,6 +110,7 @@ def test_a_record_clears_the_attributes_that_it_lists(tmp_path, kind) -> None:
     assert recommend(tags=[None]) == ["i1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mark", "updates", "warnings"), [(False, 1, 0), (True, 2, 0), (None, 2, 1)]
 )

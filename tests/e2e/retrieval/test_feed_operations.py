@@ -101,6 +101,7 @@ def shop_of(folder, **sections):
         yield Shop(run)
 
 
+@pytest.mark.slow
 def test_a_rollback_restores_the_slates_and_resharding_keeps_them(tmp_path):
     with shop_of(tmp_path, train={"shards": 2}) as shop:
         target = shop.run.target
@@ -121,6 +122,7 @@ def test_a_rollback_restores_the_slates_and_resharding_keeps_them(tmp_path):
         assert shop.slate("new", 40, request_id="r")["reasons"][-1] == "new"
 
 
+@pytest.mark.slow
 def test_the_guard_checks_a_label_after_the_click(tmp_path):
     guard = {"window": f"{WINDOW_S}s", "warm_up": f"{12 * WINDOW_S}s"}
     labels = [{"column": "click"}, {"column": "save"}]

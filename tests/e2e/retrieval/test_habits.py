@@ -224,7 +224,7 @@ def test_frequent_items_move_at_a_login():
     assert model.partial_fit(login).recommend("ada", 1).items == ("1",)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_deleted_user_gets_no_frequent_items(tmp_path):
     trained(plan_of(tmp_path, baskets(30), model=REPEATS, store={"url": "store"}))
     command = ["forget", "user", "1", "--yes", "-t", str(tmp_path / "store")]

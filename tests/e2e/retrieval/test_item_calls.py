@@ -171,6 +171,7 @@ def test_the_client_and_the_commands_change_and_read_items(tmp_path, monkeypatch
         shop.expect(ITEMS - {"i0"} | {"7"})
 
 
+@pytest.mark.slow
 def test_a_retry_never_undoes_a_later_call(tmp_path, monkeypatch):
     def lose_response(method, *later_call):
         """Make the next call fail after its last step, and after another call."""
@@ -211,6 +212,7 @@ def test_a_retry_never_undoes_a_later_call(tmp_path, monkeypatch):
         shop.expect(ITEMS - {"i0", "i1", "i3", "i4"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["/v1/items", ACTIONS])
 def test_updates_change_availability_both_ways_during_a_pause(tmp_path, monkeypatch, route):
     def fail(_):
@@ -272,6 +274,7 @@ def test_an_update_between_examples_of_its_day_is_not_a_clock_error(tmp_path, mo
         shop.expect_attributes("i0", brand="b", stock=5)
 
 
+@pytest.mark.slow
 def test_a_challenger_adds_its_availability_rule_to_that_of_the_job(tmp_path, caplog):
     copy = str(tmp_path / "copy")
 

@@ -84,6 +84,7 @@ def rank_items(items, prediction):
     return [items[at] for at in np.argsort(-prediction.probabilities)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "shortlist"),
     [

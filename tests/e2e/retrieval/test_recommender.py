@@ -94,6 +94,7 @@ def wait_until_served(client, events):
     until(lambda: newest_us() >= events[-1][2] * 10**6, "the last event is served")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{}, {"serve": {**SERVE, "processes": 2}, "tables": {"default": {"served_as": "int8"}}}],
@@ -165,6 +166,7 @@ def test_idle_users_and_items_expire_from_every_table(tmp_path):
     assert rows[NEIGHBORS] <= 2
 
 
+@pytest.mark.slow
 def test_restarts_compaction_and_ps_admin_preserve_state_exactly(tmp_path, monkeypatch):
     def admin(*arguments, store="store"):
         result = CliRunner().invoke(ps_admin, [*arguments, "-t", store, "--json"])

@@ -55,6 +55,7 @@ def trained(job):
         return run.metrics.retrieval and run.metrics.retrieval.total(), run.digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("keys", [RECOMMENDER, CROSSED], ids=["recommender", "logistic"])
 def test_personalized_model_beats_popularity_and_events_count_once(tmp_path, keys, workers):

@@ -119,6 +119,7 @@ def rows_of(replica, name):
     return next(model.rows for model in replica.hello().models.models if model.name == name)
 
 
+@pytest.mark.slow
 def test_another_kind_of_model_is_shared_promoted_restored_and_removed(
     champion, tmp_path, monkeypatch
 ):
@@ -220,6 +221,7 @@ def test_a_lookup_is_routed_again_if_a_part_has_lost_the_live_model(
         assert lookup.found.all()
 
 
+@pytest.mark.slow
 def test_another_copy_of_a_part_replaces_one_that_lacks_the_challenger(
     challenger, tmp_path, monkeypatch
 ):
@@ -237,6 +239,7 @@ def test_another_copy_of_a_part_replaces_one_that_lacks_the_challenger(
             loading.set()
 
 
+@pytest.mark.slow
 def test_a_replaced_store_is_served_whole_although_the_parts_switch_at_different_times(
     champion, challenger, monkeypatch
 ):

@@ -101,6 +101,7 @@ def random_weighted_request(rng):
     return context, candidates
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_paths_agree_on_weighted_lists_in_several_tables(tmp_path, name):
     if "module" in name:

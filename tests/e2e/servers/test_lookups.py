@@ -53,6 +53,7 @@ def assert_serves(client, trained, **options):
         client.lookup("user", [1], **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [None, 1, 2], ids=["child", "threads", "processes"])
 def test_a_running_job_serves_its_embeddings_until_they_are_deleted(start, tmp_path, processes):
     job = write_fm(tmp_path, serve={"processes": processes})

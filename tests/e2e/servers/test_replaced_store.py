@@ -86,6 +86,7 @@ def test_a_promoted_challenger_is_replaced_whole_and_is_never_shown_as_current(t
         assert job.target.models()[0].name == "nightly"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_parts", [False, True])
 def test_frozen_servers_switch_to_the_model_that_was_trained_again(start, tmp_path, has_parts):
     train(tmp_path, "nightly", 1)

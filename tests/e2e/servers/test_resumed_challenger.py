@@ -58,6 +58,7 @@ def train(source, folder):
         return run.run().examples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [{"statistics": "auto", "features": [USER, ITEM, SEEN]}, {}, {"model": MODULE}],
@@ -76,6 +77,7 @@ def test_challenger_equals_the_live_job_resumed_with_its_features(tmp_path, keys
     np.testing.assert_allclose(new, live, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "change"),
     [(DEEPFM, {"hidden": [8, 4]}), (MODULE, {"arguments": {"hidden": [8, 8, 4]}})],

@@ -75,6 +75,7 @@ def descendant_pids(process):
     return [child.pid for child in psutil.Process(process.pid).children(recursive=True)]
 
 
+@pytest.mark.slow
 def test_child_process_has_priority_and_always_exits_with_the_job(start, tmp_path) -> None:
     listen, metrics = (f"127.0.0.1:{free_port()}" for _ in range(2))
     job = write_job(tmp_path, serve={"listen": listen, "metrics": metrics})
@@ -153,6 +154,7 @@ def install_certificate(folder, name):
     return authority.cert
 
 
+@pytest.mark.slow
 def test_the_child_recommends_over_tls_reloads_on_sighup_and_exports_traces(
     start, tmp_path, collector, monkeypatch
 ) -> None:

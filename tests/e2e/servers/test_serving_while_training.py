@@ -96,6 +96,7 @@ def trainers_probabilities(run: LocalRun, plan: Plan, columns: pa.RecordBatch, n
     return sigmoid(plan.make_model().forward(Inputs(batch, lookups, rows, client.pull_dense())))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_replica_predictions_match_the_trainer(name: str) -> None:
     """At several moments of a run, for what was learned, what has expired and what is new."""

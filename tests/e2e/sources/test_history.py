@@ -339,7 +339,7 @@ def test_settings_that_break_exactly_once_training_are_rejected(
         resolve_job_config(parse_job(job_text(label={"column": "click"}, **settings)))
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

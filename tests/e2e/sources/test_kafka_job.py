@@ -48,7 +48,7 @@ def clicks(count: int) -> list[dict[str, Any]]:
     return [row for chunk in chunks for row in chunk.columns.to_pylist()]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["logistic", "fm"])
 def test_same_records_from_any_source_give_the_same_model(
     tmp_path: Path, servers: str, model: str
@@ -134,7 +134,7 @@ def test_small_arrow_messages_make_few_batches(
     assert len(sizes) <= most_batches
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", ["beginning", "end"])
 def test_a_partition_that_was_never_read_keeps_its_start(tmp_path: Path, begin: str) -> None:
     lines = [json.dumps(record).encode() for record in clicks(50)]

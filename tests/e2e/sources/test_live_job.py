@@ -55,7 +55,7 @@ def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> Run
         return run.run(stop)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_appended_lines_and_new_files_are_trained_on_and_a_rerun_resumes(tmp_path: Path) -> None:
     log = tmp_path / "events" / "a.jsonl"
     log.parent.mkdir()

@@ -52,6 +52,7 @@ def make_job(folder, cluster, topic="examples", **settings):
     return write_job(folder, source=source, store={"url": "store"}, **keys, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_from_earlier_release", [False, True])
 def test_job_stops_at_a_longer_topic_of_the_same_name(tmp_path, cluster, is_from_earlier_release):
     job = make_job(tmp_path, cluster)

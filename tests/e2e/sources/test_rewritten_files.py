@@ -108,6 +108,7 @@ def test_export_may_not_repeat_events_that_deduplication_has_forgotten(workers):
     assert train(**keys) == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("export", "order_by", "examples"),
     [
@@ -170,6 +171,7 @@ def test_exports_may_overlap_by_any_distance_if_events_have_no_time():
     assert train(**keys) == 700
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("name", ["log.csv", "next.csv"])
 @pytest.mark.parametrize(
@@ -221,6 +223,7 @@ def as_libsvm(rows):
     return "".join(f"{row['click']} {row['ts'] % 9_973}:1 9999:1\n" for row in rows).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "encode", "keys"),
     [

@@ -47,7 +47,7 @@ EXPLODED = {
 }
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [{}, {"model": {"kind": "counting"}, "train": {"passes": 2, "shards": 2}}, EXPLODED],

@@ -55,6 +55,7 @@ def train(folder, name, log="log.csv", shuffle=False, **keys):
     return summary["already_trained"], metrics.totals().examples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [300, 6_000], ids=["short", "long"])
 @pytest.mark.parametrize(
     "keys", [TIMED, {}, {"shuffle": True}], ids=["timed", "untimed", "shuffled"]

@@ -54,6 +54,7 @@ def one_hot_lines(count):
     return [f"{y:d} {a}:1 {b}:1 {c}:1" for y, (a, b, c) in zip(labels, indices, strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("known", "low", "high"),
     [

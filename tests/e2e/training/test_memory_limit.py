@@ -23,6 +23,7 @@ from trilith.serving.client import PredictClient
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["local", *extra_cases(["ray"])])
 def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
     tmp_path, monkeypatch, request, fleet

@@ -67,7 +67,7 @@ class Trained:
         self.workers.add(threading.current_thread().name)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "kind", "train"),
     [
@@ -119,7 +119,7 @@ def test_history_keeps_simultaneous_events_of_different_workers_in_order():
     assert last_history(4) == alone
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

@@ -94,6 +94,7 @@ def served_dense(job):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [DEEP, TORCH], ids=["deepfm", "torch"])
 def test_restarts_and_resharding_change_no_weight(model, slice_from, tmp_path) -> None:
     if model is TORCH:
@@ -198,6 +199,7 @@ def test_exports_and_inspection_show_whole_variables(slice_from, tmp_path) -> No
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_job_reshards_and_rolls_back_with_and_without_sharded_dense_weights(
     shards, slice_from, tmp_path

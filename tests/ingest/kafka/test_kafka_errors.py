@@ -122,6 +122,7 @@ def test_broker_outages_lose_no_messages(cluster: MockCluster) -> None:
         reader.take_to(200)
 
 
+@pytest.mark.slow
 def test_partitions_reopened_under_load_deliver_each_message_once(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

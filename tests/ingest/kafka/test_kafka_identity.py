@@ -82,7 +82,7 @@ def test_only_another_message_at_the_same_offset_shows_a_recreated_topic() -> No
         assert not messages.has_changed(described)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("skip_lost", [False, True])
 def test_truncated_log_is_waited_for_or_stops_the_job(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, skip_lost: bool

@@ -34,7 +34,7 @@ def until(done: Callable[[], bool]) -> None:
         assert time.monotonic() < deadline_s
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_broker_outage_closes_no_window() -> None:
     with mock_cluster(brokers=2) as cluster:
         sources = {}

@@ -19,6 +19,7 @@ def with_noise(log, values, seed):
     return log.set_column(log.column_names.index("noise"), "noise", [noise])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["logistic", "squared"])
 @pytest.mark.parametrize("values", [5_000, 10**9])
 def test_noise_can_be_removed_but_a_useful_feature_cannot(tmp_path, monkeypatch, loss, values):

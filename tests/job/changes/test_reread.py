@@ -68,6 +68,7 @@ def test_a_harmful_edit_of_a_computed_column_is_rejected(trained, tmp_path, rout
     assert losses(rejection.value) == pytest.approx(expected, abs=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

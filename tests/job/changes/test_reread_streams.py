@@ -39,6 +39,7 @@ def arrow_messages():
     return messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("payload", "make_messages"), [("json", json_messages), ("arrow", arrow_messages)]
 )

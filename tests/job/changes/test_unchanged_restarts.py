@@ -33,6 +33,7 @@ KEYS = {
 MODULE = Version(labels=("long_view", "is_follow"), keys=KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [3, *extra_cases([50])])
 @pytest.mark.parametrize(
     "version", [MODULE, replace(MODULE, model={"kind": "deepfm"})], ids=["module", "deepfm"]

@@ -54,6 +54,7 @@ def trained(tmp_path_factory):
     return train(COUNTED.write(tmp_path_factory.mktemp("trained") / "job", log=TIMED_LOG))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

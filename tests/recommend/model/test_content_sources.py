@@ -49,6 +49,7 @@ def model_with(*names):
     return trilith.Model("recommender", features=features, batch_size=8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 def test_cold_start_item_is_recommended_by_topic_and_found_as_similar(name):
     model, random = model_with(name).fit(news()), np.random.default_rng(1)
@@ -64,6 +65,7 @@ def test_cold_start_item_is_recommended_by_topic_and_found_as_similar(name):
     assert "newer 2" in model.similar("new 2", k=31).items
 
 
+@pytest.mark.slow
 def test_vector_search_finds_a_neighbor_dropped_from_the_neighbor_lists():
     random = np.random.default_rng(0)
     twin = item_attributes("twin", 0, random)

@@ -97,6 +97,7 @@ def test_late_events_do_not_change_next_item_recommendations():
         assert model.recommend(user, 1).items == (str((7 * user + 4) % 60),)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batch_size", "users", "baskets"), [(256, 400, 400), (256, 150, 400), (4, 240, 240)]
 )

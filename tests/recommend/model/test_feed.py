@@ -43,6 +43,7 @@ def play(model, likes, rounds, first=0, context=lambda _: {}):
     return sum(record["click"] for record in records) / 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_feed_learns_liked_items_from_a_cold_start_catalog(shards):
     model = feed(200, shards=shards)
@@ -51,6 +52,7 @@ def test_feed_learns_liked_items_from_a_cold_start_catalog(shards):
     assert model.metrics["auc"] > 0.9
 
 
+@pytest.mark.slow
 def test_the_context_decides_which_items_are_shown():
     model = feed(40, context=["device"], serve=NO_TRIALS)
     play(

@@ -139,6 +139,7 @@ def test_one_absurd_amount_does_not_decide_the_ranking():
     assert parities(best(model.fit(LOG | {"watch": watch}))) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["poisson", "squared"])
 @pytest.mark.parametrize("first", [[1e11], [5, 1e11], [1e-9]])
 def test_an_absurd_first_amount_does_not_spoil_the_means(loss, first):

@@ -34,6 +34,7 @@ def state_of(model):
     return engine.spec.make_model().retrieval.state, engine.client.pull
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 7, 500])
 @pytest.mark.parametrize("history", [3, 50])
 def test_each_event_belongs_to_exactly_one_guest_or_user(batch_size, history):

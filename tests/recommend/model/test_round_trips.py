@@ -26,6 +26,7 @@ GUESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "model", "columns", "trips"),
     [

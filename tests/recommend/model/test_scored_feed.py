@@ -39,6 +39,7 @@ def slates(model, k=3, **request):
     return [model.recommend(context, k, request_id="r", **request) for context in CONTEXTS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "labels", "decisive"),
     [("fm", "click", "click"), ("fm", LABELS, "click"), ("deepfm", LABELS, "like")],

@@ -17,7 +17,7 @@ from trilith.recommend.serving.keeper import CatalogKeeper
 from trilith.recommend.serving.keeper_thread import _run_keeper
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [{"kind": "fm"}, {"kind": "recommender", "user": "user", "item": "item"}]
 )

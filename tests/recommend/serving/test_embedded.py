@@ -178,6 +178,7 @@ def respond(recommender, parse, request, rules):
         return str(error).rpartition("is not an input")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the feature same depends on item")
 @pytest.mark.parametrize("job", JOBS)
 def test_responses_and_impressions_equal_those_of_the_reference(job):

@@ -67,7 +67,7 @@ def test_a_feed_with_a_history_explores_only_if_clicked_items_earn_more_clicks(
     assert bonus(model) == expected
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "expected"), [(None, 0.45), (0.1, 1)])
 def test_only_the_default_share_of_trials_falls(share, expected):
     model = show(new_feed(trial_share=share), [6] * ITEMS)

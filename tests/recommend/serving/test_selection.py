@@ -60,7 +60,7 @@ def show(model, user, items, click):
     )
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @every_kind
 @pytest.mark.parametrize("repeats", [False, True])
 def test_a_clicked_item_returns_only_if_repeats_are_allowed(kind, repeats):
@@ -80,7 +80,7 @@ def test_a_clicked_item_returns_only_if_repeats_are_allowed(kind, repeats):
     assert repeats or {*found} == {*map(str, range(200, ITEMS))}
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @every_kind
 def test_ignored_items_are_demoted_for_their_user_only(kind):
     model = trained(kind, {})
@@ -90,7 +90,7 @@ def test_ignored_items_are_demoted_for_their_user_only(kind):
     assert {*best} & {*model.recommend("bo", 10, explore=GREEDY).items}
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @every_kind
 def test_new_item_without_attributes_is_shown_last_until_exploration_ends(kind):
     model = trained(kind, {"trial_views": 3})
@@ -134,7 +134,7 @@ def test_new_item_propensity_matches_its_empirical_frequency():
         assert counts[items] == pytest.approx(300 * chance, abs=4 * (300 * chance) ** 0.5)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "selection"), [*((kind, {}) for kind in KINDS), ("fm", None)])
 def test_max_per_still_fills_the_slate_and_pagination_never_repeats_items(kind, selection):
     model = trained(kind, selection, has_attributes=True)

@@ -134,6 +134,7 @@ class Load:
                 threading.Event().wait(pause_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hedge_after_s", [None, 0.02])
 def test_no_call_fails_while_servers_are_killed_one_after_the_other(
     hedge_after_s: float | None,

@@ -92,7 +92,7 @@ def served_epochs(connections):
     return {tuple(shard.epoch for shard in response.version.shards) for response in responses}
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_change_is_confirmed_only_once_every_process_has_applied_it(pool):
     def confirmed():
         heartbeat = pool.heartbeat
@@ -113,7 +113,7 @@ def test_a_change_is_confirmed_only_once_every_process_has_applied_it(pool):
         assert connections[stopped].predict(CONTEXT, TWO).model == "new"
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_hold_reverts_the_challenger_in_every_process(pool, leaders):
     good = leaders.save().at
     pool.route(1, MODEL, {"new": 0.5})
@@ -182,7 +182,7 @@ def test_a_model_that_crashes_the_processes_is_given_up(pool):
     until(lambda: shares_in_each_process() == [{MODEL: 1.0}] * 2, "the processes have recovered")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_models_that_await_their_confirmation_are_not_applied_again(pool, monkeypatch):
     """Each application requests a heartbeat, whose reply repeats the models, so the heartbeats would never pause."""
     pool.route(1, MODEL, {"new": 0.5})

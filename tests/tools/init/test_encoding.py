@@ -45,6 +45,7 @@ def write_log(cities, encoding, name="log.csv"):
     Path(name).write_bytes("".join(["user,city,clicked\n", *lines]).encode(encoding))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ascii_records", [0, 40_000])
 @pytest.mark.parametrize("encoding", CITIES)
 def test_values_are_decoded_however_late_they_begin(encoding, ascii_records):

@@ -35,6 +35,7 @@ def init(amounts, *options):
     return report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--online"], ["--model=logistic"]], ids=str)
 def test_amount_whose_causes_add_up_gets_the_squared_loss(options):
     report = init(SUMS, *options)

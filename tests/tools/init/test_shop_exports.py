@@ -97,6 +97,7 @@ def offered():
     return {items[at][job.settings.model.item]: items[at] for at in kept}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "counts", "expected"),
     [

@@ -64,6 +64,7 @@ def test_repeatedly_resumed_run_matches_an_uninterrupted_run(name: str, tmp_path
     assert "6,000 examples" in encoded[0] or whole["examples"] != 6_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 1), (3, 2)])
 def test_a_run_resumes_on_another_number_of_shards(before: int, after: int, tmp_path: Path) -> None:
     job = Job("counting", shards=before, store=tmp_path / "store", ttl_s=None)

@@ -56,6 +56,7 @@ def roll_back(run: LocalRun) -> RollbackReport:
         return run.target.rollback(last_good_checkpoint(run), dict(BAD), dry_run=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_rollback_with_a_skip_range_equals_a_run_without_those_records(
     name: str, tmp_path: Path
@@ -76,6 +77,7 @@ def test_rollback_with_a_skip_range_equals_a_run_without_those_records(
     assert again == clean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("between", ["compaction", "resharding", "failover", "pruning"])
 def test_rollback_works_across_compaction_resharding_failover_and_pruning(
     between: str, tmp_path: Path

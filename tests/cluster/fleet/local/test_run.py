@@ -53,6 +53,7 @@ JOBS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_the_same_stream_gives_a_bit_identical_model(name: str) -> None:
     """Whatever the wall clock does, and whether anybody reads the blocks."""

@@ -150,6 +150,7 @@ def test_model_versions_without_updates_create_no_checkpoints(tmp_path: Path) ->
     assert Operated(job).run_to_end() == whole
 
 
+@pytest.mark.slow
 def test_checkpoints_follow_the_configured_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +187,7 @@ def test_checkpoints_follow_the_configured_interval(
         assert again.digest() == digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_checkpoints_are_aligned_at_batch_boundaries(workers: int, tmp_path: Path) -> None:
     """So a job that goes on from it ends in the same bytes as one that was never interrupted."""

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (4, 2)])
 def test_resharding_does_not_change_the_trained_model(
     before: int, after: int, tmp_path: Path

@@ -268,7 +268,7 @@ def test_processes_that_start_after_an_edit_run_the_submitted_code(cluster, tmp_
     end_jobs(cluster)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_serving_processes_that_start_after_an_edit_run_the_first_code(tmp_path, start):
     address = f"127.0.0.1:{free_port()}"
     serve = {"listen": address, "sync_interval": "50ms", "processes": 2}

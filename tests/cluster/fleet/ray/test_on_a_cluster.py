@@ -123,6 +123,7 @@ class Faulty:
         return ray.get_runtime_context().get_node_id()
 
 
+@pytest.mark.slow
 def test_an_actor_of_another_release_is_found_without_a_traceback(
     cluster: Cluster, monkeypatch
 ) -> None:
@@ -253,6 +254,7 @@ def test_cluster_job_stores_the_same_recipe_as_model_fit(cluster: Cluster, tmp_p
     assert found["statistics"]["value"] == expected["statistics"]["value"]
 
 
+@pytest.mark.slow
 def test_cluster_job_learns_from_feature_pair_counts(cluster: Cluster, tmp_path: Path) -> None:
     job = paired_job(tmp_path, cluster={"shards": 2})
     assert reported_recipe("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
@@ -284,6 +286,7 @@ def test_cluster_job_filters_ids_in_all_passes_and_reports_a_gap(
     assert "expired most embeddings of item" in results["expiry_notice"]
 
 
+@pytest.mark.slow
 def test_cluster_job_shuffles_a_sorted_file(cluster: Cluster, tmp_path: Path) -> None:
     rows, job = test_shuffle.table(6_000, by="y"), tmp_path / "job.yaml"
     test_shuffle.write(tmp_path / "data" / "sorted.csv", rows)
@@ -570,6 +573,7 @@ def test_coordinator_is_placed_before_other_processes_fill_this_machine(
     assert "needed: the coordinator" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory", [None, *extra_cases(["100MiB"])])
 def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
     cluster: Cluster, tmp_path: Path, memory: str | None

@@ -80,6 +80,7 @@ def test_process_that_never_identifies_itself_is_replaced(
         ray.shutdown()
 
 
+@pytest.mark.slow
 def test_process_hung_before_watching_began_is_replaced_without_extra_delay(
     cluster: Cluster, tmp_path: Path
 ) -> None:
