@@ -118,7 +118,7 @@ def _describe_outcome(result: Result) -> str:
     return f"{outcome}, and {left_out} NOT RUN for lack of time" if left_out else outcome
 
 
-def main() -> None:
+def main(*arguments: str) -> None:
     """Run a tier. Exits with 1 if a test failed."""
     parser = argparse.ArgumentParser("python -m tests.run", description=__doc__)
     tiers = parser.add_subparsers(required=True)
@@ -128,7 +128,7 @@ def main() -> None:
     slow.set_defaults(run=run_slow)
     slow.add_argument("--minutes", type=float, default=math.inf, help="start no test later")
     slow.add_argument("--seed", default="", help="any text, which chooses the order of the files")
-    options = vars(parser.parse_args())
+    options = vars(parser.parse_args(arguments))
 
     results = options.pop("run")(**options)
     print(describe_times(results))
@@ -136,4 +136,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])
