@@ -15,6 +15,7 @@ from trilith.ingest.events_service.record_limits import MOST_RECORD_BYTES
 from trilith.ingest.events_service.redaction import without_paths
 from trilith.ingest.joiner.fields import MOST_UNREAD_FIELDS
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.model.columns.packed import packed_column_name
 
 NOW_US = 1_700_000_000_000_000
 HOUR_US = 3_600_000_000
@@ -72,6 +73,22 @@ def test_only_the_record_past_a_limit_is_left_out(service, largest, too_large):
     response = send(service, "actions", *records, on_unusable=pb.AppendRequest.SKIP)
     assert response.skipped == 1
     assert "the limit is" in response.warning
+
+
+@pytest.mark.parametrize(
+    ("name", "is_accepted"),
+    [
+        ("n" * 1_000, True),
+        ("n" * 1_001, False),
+        (packed_column_name([f"clicks of feature {n}" for n in range(2_000)]), True),
+        (packed_column_name(["n" * MOST_RECORD_BYTES]), False),
+        (packed_column_name([]) + "n" * 1_000, False),
+    ],
+    ids=["longest", "too long", "many statistics", "too long for statistics", "only the prefix"],
+)
+def test_only_the_column_of_served_statistics_may_have_a_long_name(service, name, is_accepted):
+    response = send(service, "impressions", {"request_id": "r", name: "1"})
+    assert (response is not None) == is_accepted
 
 
 def test_an_old_impression_is_rejected_only_once_the_feedback_is_live(service):

@@ -10,6 +10,7 @@ from trilith.ingest.arrow import decode_columns
 from trilith.ingest.events_service.screening import UnusableRecords
 from trilith.ingest.joiner.fields import MOST_UNREAD_FIELDS, is_read_field
 from trilith.model.columns.arrow import null_mask
+from trilith.model.columns.packed import packed_statistic_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,13 +38,16 @@ def find_oversized_records(
 
 
 def _screen_names(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
-    longest = max(records.schema.names, key=len)
-    if len(longest) > _MOST_NAME_CHARS:
-        reason = (
-            f"the name of the field {longest[:_SHOWN_CHARS]!r}… has {len(longest):,} characters; the limit "
-            f"is {_MOST_NAME_CHARS:,}"
-        )
-        yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
+    for name in records.schema.names:
+        # The name of a packed column lists all statistics that a server has logged, so it grows with the model.
+        limit = MOST_RECORD_BYTES if packed_statistic_names(name) else _MOST_NAME_CHARS
+        if len(name) > limit:
+            reason = (
+                f"the name of the field {name[:_SHOWN_CHARS]!r}… has {len(name):,} characters; the limit "
+                f"is {limit:,}"
+            )
+            yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
+            return
 
 
 def _screen_bytes(records: pa.RecordBatch) -> Iterator[UnusableRecords]:

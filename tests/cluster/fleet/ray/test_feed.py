@@ -15,7 +15,7 @@ from tests.ports import free_port
 __all__ = ["start"]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_replicas_share_clicks_and_pagination_state(cluster, tmp_path, start):
     job = init_from_items(tmp_path)
     job.write_text(re.sub(r"(?<=127.0.0.1:)8\d+", lambda _: str(free_port()), job.read_text()))
