@@ -24,6 +24,7 @@ from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
 from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.ingest.events_service.client import EventsClient
+from trilith.ingest.events_service.sender import SenderSettings
 from trilith.job.opening.events import events_address
 from trilith.job.recipe.removed_inputs import accepted_inputs
 from trilith.job.replica_memory import shared_rows_budget
@@ -294,7 +295,8 @@ def _make_impression_sink(plan: JobConfig, events_at: str | None) -> AppendRecor
         return plan.open_topic()
     if settings is None or plan.events is None or events_at is None:
         return None
-    client = EventsClient(events_address(plan.events, events_at))
+    address = events_address(plan.events, events_at)
+    client = EventsClient(address, settings=SenderSettings(is_screened=False))
 
     def append(records: pa.RecordBatch) -> None:
         client.append(settings.stream, records)

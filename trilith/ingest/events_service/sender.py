@@ -54,11 +54,14 @@ class SenderSettings:
     max_waiting: The number of unacknowledged records at which append() blocks.
     max_batch: The maximum number of records per request.
     timeout_s: How long a request is retried, excluding pauses of this process. It exceeds typical pauses.
+    is_screened: Whether the service leaves out records that the job cannot use. The job's own records, such as
+        impressions, are not screened; the joiner counts the unusable ones.
     """
 
     max_waiting: int = 100_000
     max_batch: int = 8_192
     timeout_s: float = 180.0
+    is_screened: bool = True
 
 
 class _Failure(NamedTuple):
@@ -247,14 +250,16 @@ class Sender:
 
     def _send_append_request(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
         """Send one request, and retry it with the same sequence number until it succeeds or is abandoned."""
+        # A request mixes the records of many calls, so an unusable one must not fail the others.
+        is_screened = self._settings.is_screened
+        on_unusable = pb.AppendRequest.SKIP if is_screened else pb.AppendRequest.APPEND
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,
             producer=self._producer,
             sequence=self._sequence,
             arrow=serialize(records),
-            # A request mixes the records of many calls, so an unusable one must not fail the others.
-            on_unusable=pb.AppendRequest.SKIP,
+            on_unusable=on_unusable,
         )
 
         # A gap between two readings counts as at most `longest_s`, so a pause of this process causes no timeout.
