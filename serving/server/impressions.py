@@ -27,6 +27,7 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PartlyWrittenError, TrilithError
 from trilith.base.stopwatch import Stopwatch
+from trilith.model.columns.arrow import oversized_rows
 from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, RECEIPT_PAUSE_S, AwaitedReceipts
@@ -295,15 +296,29 @@ class ImpressionLog:
     def _write_all(self, responses: Sequence[LoggedResponse]) -> None:
         """Write the responses' impressions. Errors are logged and counted, but not raised."""
         unwritten = sum(response.records for response in responses)
+        # enqueue() has limited only the average size of a response's records.
+        may_have_oversized = any(response.size > _LONGEST_BYTES for response in responses)
         try:
             self._check_slate_sizes(responses)
             for records in build_impressions(responses, self._settings):
-                self._write_with_retries(records)
+                kept = self._drop_oversized(records) if may_have_oversized else records
+                if kept.num_rows:
+                    self._write_with_retries(kept)
                 unwritten -= records.num_rows
         except Exception:
             # One bad request must not stop later impressions from being written.
             logger.exception("cannot build %d impressions; dropping them", unwritten)
             self._metrics.observe_drop(INVALID, unwritten)
+
+    def _drop_oversized(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the records that are within the size limit, and count the others."""
+        rows = oversized_rows(records, _LONGEST_BYTES)
+        if not rows:
+            return records
+
+        self._metrics.observe_drop(TOO_LARGE, len(rows))
+        is_kept: Any = np.isin(np.arange(records.num_rows), rows, invert=True)
+        return records.filter(is_kept)
 
     def _check_slate_sizes(self, responses: Sequence[LoggedResponse]) -> None:
         """Warn once if the sizes of the first requests contradict the model's statistics."""

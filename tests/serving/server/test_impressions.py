@@ -193,6 +193,22 @@ def test_long_string_repeated_per_candidate_is_dropped_and_counted() -> None:
     assert server.request_counts().dropped_impressions == {"too large": 3_002}
 
 
+def test_an_oversized_candidate_is_dropped_among_small_ones() -> None:
+    world, written = make_world(), list[pa.RecordBatch]()
+    sink = ImpressionSink(ImpressionSettings(), written.append)
+    candidates = [{"item_id": 1, "country": "x" * 3_000_000}]
+    candidates += [{"item_id": 2, "country": "x"}] * 100
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        client.predict(CONTEXT, candidates)
+
+    items = [row["item_id"] for batch in written for row in batch.to_pylist()]
+    assert items == [2] * 100
+    assert server.request_counts().dropped_impressions == {"too large": 1}
+
+
 @pytest.mark.parametrize(("most_bytes", "sizes"), [(1 << 20, [3]), (1, [1, 1, 1])])
 def test_requests_share_a_batch_of_limited_size(monkeypatch, most_bytes, sizes) -> None:
     monkeypatch.setattr(impressions, "_BATCH_BYTES", most_bytes)

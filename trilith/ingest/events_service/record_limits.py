@@ -9,7 +9,7 @@ import numpy as np
 from trilith.ingest.arrow import decode_columns
 from trilith.ingest.events_service.screening import UnusableRecords
 from trilith.ingest.joiner.fields import MOST_UNREAD_FIELDS, is_read_field
-from trilith.model.columns.arrow import null_mask
+from trilith.model.columns.arrow import null_mask, oversized_rows
 from trilith.model.columns.packed import packed_statistic_names
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def _screen_bytes(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
     if records.get_total_buffer_size() <= MOST_RECORD_BYTES:
         return
     records = decode_columns(records)  # a slice of a view would count the bytes of all records
-    rows = list(_oversized_rows(records, 0, records.num_rows))
+    rows = oversized_rows(records, MOST_RECORD_BYTES)
     if not rows:
         return
 
@@ -65,18 +65,6 @@ def _screen_bytes(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
         f"limit is {MOST_RECORD_BYTES:,} bytes"
     )
     yield UnusableRecords(np.isin(np.arange(records.num_rows), rows), reason)
-
-
-def _oversized_rows(records: pa.RecordBatch, begin: int, end: int) -> Iterator[int]:
-    """Yield the rows in [begin, end) that exceed MOST_RECORD_BYTES, by halving each range that exceeds it."""
-    if records.slice(begin, end - begin).nbytes <= MOST_RECORD_BYTES:
-        return
-    if end - begin == 1:
-        yield begin
-        return
-    middle = (begin + end) // 2
-    yield from _oversized_rows(records, begin, middle)
-    yield from _oversized_rows(records, middle, end)
 
 
 def _screen_unread_fields(

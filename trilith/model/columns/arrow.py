@@ -78,6 +78,22 @@ def take_rows(column: Column, rows: I64) -> Column:
     return taken
 
 
+def oversized_rows(records: pa.RecordBatch, most_bytes: int) -> list[int]:
+    """Return the rows that exceed `most_bytes`, by halving each range of rows that exceeds it.
+
+    Decode any views and dictionaries first, because each of their rows would count the bytes of all rows.
+    """
+    if records.nbytes <= most_bytes:
+        return []
+    if records.num_rows <= 1:
+        return list(range(records.num_rows))
+
+    middle = records.num_rows // 2
+    first_half = oversized_rows(records.slice(0, middle), most_bytes)
+    second_half = oversized_rows(records.slice(middle), most_bytes)
+    return first_half + [middle + row for row in second_half]
+
+
 def dictionary_encode(column: Column) -> tuple[Column, I64]:
     """Return a column's distinct values and each row's index among them (int64[n], -1 for null)."""
     encoded: Any = column if isinstance(column, pa.DictionaryArray) else column.dictionary_encode()
