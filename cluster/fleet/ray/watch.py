@@ -152,6 +152,8 @@ class ActorWatcher:
         self._clock = clock
         self._notify = notify
         self._changed = threading.Condition()
+        # Held while an actor is being created. Take it before `_changed`.
+        self._creating = threading.Lock()
         # The number of changes of state so far, and its value when wait_for_change() last returned.
         self._changes = 0
         self._seen_changes = 0
@@ -194,8 +196,12 @@ class ActorWatcher:
             self._members += members
 
     def remove(self, members: Sequence[WatchedActor]) -> None:
-        """Stop supervising these actors, without killing them."""
-        with self._changed:
+        """Stop supervising these actors, without killing them. Once this returns, none of them is created again.
+
+        The caller can then kill them and release their placement groups. An actor that was created after that would
+        wait for its group forever, and its replacement would get it by name.
+        """
+        with self._creating, self._changed:
             self._members = [member for member in self._members if member not in members]
             for member in members:
                 member.process = None  # its exit is then not reported
@@ -322,7 +328,10 @@ class ActorWatcher:
         stay() is called before hello(), so that the same process receives both.
         """
         try:
-            member.handle = member.make()
+            with self._creating:
+                if member not in self._members:  # removed since this round began
+                    return
+                member.handle = member.make()
             # In ps, Ray names a process after its latest call, and this call never returns.
             member.stay_call = member.handle.stay.options(name=member.actor).remote()
             member.hello_call = member.handle.hello.remote()

@@ -38,6 +38,7 @@ def test_machine_of_the_events_service_has_an_hour_to_return_after_each_outage(m
     factory = SimpleNamespace(events="ml-1", make_events=make_events, run=0)
     fleet = ray_fleet.RayFleet("job", ClusterSection(), factory, None, clock, print)
     [events] = fleet.watched_actors
+    fleet._watch.add([events])
 
     def failure_after(seconds: int) -> Exception | None:
         for _ in range(seconds):
