@@ -307,7 +307,6 @@ class RayMover:
         """Give up the actor of a pinned group whose machine is lost. The search for a machine starts another."""
         lost = slot.current
         self._watch.remove([lost.member])
-        kill_actor(lost.member.actor)
         fresh = self._slots.new_instance(slot.role, lost.reservation)
         fresh.member.missed_s = lost.member.missed_s
         fresh.member.cause = lost.member.cause
@@ -323,8 +322,7 @@ class RayMover:
             if not instance.is_started
         ]
         self._searches = {
-            instance: self._searches.get(instance)
-            or GroupSearch(self._job, self._request(slot, instance), self._spreader, self._clock)
+            instance: self._searches.get(instance) or self._begin_search(slot, instance)
             for slot, instance in waiting
         }
         for slot, instance in waiting:
@@ -334,6 +332,14 @@ class RayMover:
                     continue
                 if self._searches[instance].advance(self._avoided_nodes(slot)):
                     self._slots.supervise(instance)
+
+    def _begin_search(self, slot: Slot, instance: ActorInstance) -> GroupSearch:
+        """Return the search for an instance's machine, and kill any actor that has the instance's name.
+
+        The search replaces the placement group. An actor of the old group would wait for it forever, and keep the name.
+        """
+        kill_actor(instance.member.actor)
+        return GroupSearch(self._job, self._request(slot, instance), self._spreader, self._clock)
 
     def _avoided_nodes(self, slot: Slot) -> frozenset[str]:
         """Return the machines of a member's copies, if it must be apart from them."""

@@ -91,3 +91,23 @@ def test_a_replica_without_a_machine_reports_what_it_waits_for() -> None:
     assert "autoscaler, which must be version 2" in mover.placement_obstacles()["replica-0"]
     lost.is_started = True
     assert mover.placement_obstacles() == {}
+
+
+def test_a_search_for_a_machine_first_kills_the_actor_of_an_earlier_coordinator(
+    monkeypatch,
+) -> None:
+    calls = Mock()
+    monkeypatch.setattr(ray_mover, "kill_actor", calls.kill_actor)
+    monkeypatch.setattr(ray_mover, "GroupSearch", lambda *_: calls.search)
+    calls.search.advance.return_value = False
+    inherited = replica(1)
+    inherited.is_started = False
+    slot = Slot("replica-0", "replica", current=replica(0), incoming=inherited)
+    mover = make_mover(slot, Mock(), ManualClock())
+    mover._slots.must_be_apart = lambda _: False
+
+    mover._advance_searches()
+    mover._advance_searches()
+
+    assert [call[0] for call in calls.mock_calls] == ["kill_actor", *2 * ["search.advance"]]
+    calls.kill_actor.assert_called_once_with(inherited.member.actor)
