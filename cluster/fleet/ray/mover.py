@@ -322,14 +322,15 @@ class RayMover:
             if not instance.is_started
         ]
         self._searches = {
-            instance: self._searches.get(instance) or self._begin_search(slot, instance)
-            for slot, instance in waiting
+            instance: search for _, instance in waiting if (search := self._searches.get(instance))
         }
         for slot, instance in waiting:
             with self._slots.lock:
                 is_wanted = slot in self._slots.active and instance in slot.instances
                 if not is_wanted or self._closed.is_set():
                     continue
+                if instance not in self._searches:
+                    self._searches[instance] = self._begin_search(slot, instance)
                 if self._searches[instance].advance(self._avoided_nodes(slot)):
                     self._slots.supervise(instance)
 

@@ -111,3 +111,16 @@ def test_a_search_for_a_machine_first_kills_the_actor_of_an_earlier_coordinator(
 
     assert [call[0] for call in calls.mock_calls] == ["kill_actor", *2 * ["search.advance"]]
     calls.kill_actor.assert_called_once_with(inherited.member.actor)
+
+
+def test_a_closed_mover_kills_no_actor(monkeypatch) -> None:
+    kill_actor = Mock()
+    monkeypatch.setattr(ray_mover, "kill_actor", kill_actor)
+    lost = replica(0)
+    lost.is_started = False
+    mover = make_mover(Slot("replica-0", "replica", lost), Mock(), ManualClock())
+
+    mover.close()
+    mover._advance_searches()
+
+    kill_actor.assert_not_called()
