@@ -454,6 +454,8 @@ class ActorWatcher:
         member.hello_call = member.begun_s = None
         process: str = getattr(response, "identity", response).process
         with self._changed:
+            if member not in self._members:  # removed since this round began
+                return
             is_new = member.process != process
             member.greeting = response
             member.fault = None
