@@ -80,7 +80,8 @@ def trained_model(job, random):
     ]
     for _ in range(RECORDS // 3):
         context, is_shown = random_context(random), random.random() < 0.6
-        for item in (ITEMS * random.random(3) ** 3).astype(int).tolist():
+        # The most popular item is 1, because a dominant 0 is reported as a placeholder.
+        for item in (1 + (ITEMS - 1) * random.random(3) ** 3).astype(int).tolist():
             labels = {name: int(random.random() < 0.4) for name in ("click", "like", "spent")}
             labels["like"] *= labels["click"]
             action = pick(random, ["view", "view", "view", "buy", "hide"])
